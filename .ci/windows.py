@@ -15,6 +15,8 @@ from pathlib import Path
 VENV = Path(".venv-windows")
 PYTHON = VENV / "Scripts" / "python.exe"
 ON_CPUS = "not matrix and not accelerator and not hosts"
+NOT_CORE = ["tests/integration", "tests/parallel", "tests/accelerator", "tests/hosts"]
+WORKERS = ["-n", "logical", "--maxprocesses", "8", "--dist", "loadgroup"]
 
 
 def run(*command: str | Path) -> None:
@@ -43,13 +45,22 @@ def demo() -> None:
 
 
 def test(arguments: list[str]) -> None:
-    install("installed", "-e", ".[dev]")
-    (VENV / "demo").touch()  # That includes all that the demo needs.
-    # If the arguments select tests by name or by path, the slow ones among them run too.
-    selects = any(argument.startswith(("-k", "tests")) for argument in arguments)
-    markers = ON_CPUS if selects else f"{ON_CPUS} and not slow"
+    if any(map(names_tests, arguments)):  # Those tests run, slow or not.
+        install("installed", "-e", ".[dev]")
+        (VENV / "demo").touch()  # That includes all that the demo and the fast tests need.
+        (VENV / "test").touch()
+        selection = ["-m", ON_CPUS]
+    else:
+        install("test", "-e", ".[test]")
+        selection = ["-m", f"{ON_CPUS} and not slow", *(f"--ignore={path}" for path in NOT_CORE)]
     os.environ["OMP_NUM_THREADS"] = "1"
-    run(PYTHON, "-m", "pytest", "-n", "3", "--dist", "loadgroup", "-m", markers, *arguments)
+    run(PYTHON, "-m", "pytest", *WORKERS, *selection, *arguments)
+
+
+def names_tests(argument: str) -> bool:
+    """Return whether an argument of pytest is ``-k`` or a path in ``tests``."""
+    path = Path(argument.partition("::")[0]).absolute()
+    return argument.startswith("-k") or path.is_relative_to(Path("tests").absolute())
 
 
 if __name__ == "__main__":

@@ -31,8 +31,11 @@ jobs:
   checks:
     needs: build
     uses: ./.github/workflows/ci.yml
+  nightly:
+    needs: build
+    uses: ./.github/workflows/nightly.yml
   publish: # Only this job can obtain a token for PyPI, and it runs no code of the repository.
-    needs: [build, checks]
+    needs: [build, checks, nightly]
     runs-on: ubuntu-latest
     timeout-minutes: 10
     environment: pypi

@@ -18,19 +18,19 @@ from tests.support import accelerator, asynchronous, crossings, cuda_emulator
 from tests.support.asynchronous import NAMES, call, finish, join, make_cases, sample
 
 
-@pytest.mark.slow_except("ranks=2")
+@pytest.mark.sample("ranks=2")
 @accelerator.ranks(1, 2, 3, 5)
 def test_equals_the_blocking_form() -> None:
     asynchronous.check_exchange(RawDDPAdapter())
 
 
-@pytest.mark.slow_except("ranks=2")
+@pytest.mark.sample("ranks=2")
 @accelerator.ranks(1, 2, 3, 5)
 def test_functions_equal_their_blocking_forms(rank: int, world_size: int) -> None:
     asynchronous.check_functional(rank, world_size, accelerator.device())
 
 
-@pytest.mark.slow_except("ranks=3")
+@pytest.mark.sample("ranks=3")
 @accelerator.ranks(1, 2, 3, 5)
 def test_equals_the_blocking_form_without_verification() -> None:
     asynchronous.check_exchange(RawDDPAdapter(), verify=False)
@@ -103,7 +103,7 @@ def test_kernels_are_queued_between_the_call_and_its_wait(
             check(owner, name)
 
 
-@pytest.mark.slow_except("ranks=3")
+@pytest.mark.sample("ranks=3")
 @accelerator.ranks(1, 2, 3)
 def test_wait_on_another_stream_without_a_host_sync(rank: int, world_size: int) -> None:
     device, adapter = accelerator.device(), RawDDPAdapter()

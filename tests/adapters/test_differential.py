@@ -49,10 +49,7 @@ from tests.support.releases import (
 
 # Lightning warns about worker counts, existing checkpoint folders and mid-epoch resumption, and its
 # CLI uses deprecated jsonargparse API.
-pytestmark = [
-    pytest.mark.filterwarnings("ignore::UserWarning", "ignore::DeprecationWarning"),
-    pytest.mark.slow_except("test_fabric_setup_dataloaders_is_unaffected[ranks=2]"),
-]
+pytestmark = pytest.mark.filterwarnings("ignore::UserWarning", "ignore::DeprecationWarning")
 
 SAMPLES: Any = list(range(17))
 
@@ -382,11 +379,13 @@ def compare(scenarios: list[Any], strategy: str, folder: Path) -> None:
         assert runs[1].events == runs[0].events, scenario.__name__
 
 
+@pytest.mark.slow
 @pytest.mark.ranks(2, timeout=200)
 def test_trainer_is_unaffected_under_ddp(tmp_path: Path) -> None:
     compare(SCENARIOS, "ddp", tmp_path)
 
 
+@pytest.mark.slow
 @pytest.mark.ranks(3, timeout=200)
 @needs_model_parallel
 def test_trainer_is_unaffected_under_fsdp2(tmp_path: Path) -> None:
@@ -400,12 +399,14 @@ def test_trainer_is_unaffected_in_all_scenarios(strategy: str, tmp_path: Path) -
     compare(SCENARIOS, strategy, tmp_path)
 
 
+@pytest.mark.slow
 @pytest.mark.ranks(1, backend=None, timeout=100)
 def test_trainer_is_unaffected_on_a_single_device(tmp_path: Path) -> None:
     """Lightning supports ``scale_batch_size`` only without a distributed strategy."""
     compare([scale_batch_size, lr_find, exception], "auto", tmp_path)
 
 
+@pytest.mark.sample("ranks=2")
 @pytest.mark.ranks(2, 3, timeout=100)
 def test_fabric_setup_dataloaders_is_unaffected(world_size: int) -> None:
     def two_epochs(loader: DataLoader[int], sized: bool) -> list[object]:

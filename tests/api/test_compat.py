@@ -15,7 +15,7 @@ from collectives import compat
 from collectives.errors import ArgumentError, ContextError
 
 
-@pytest.mark.slow_except("ranks=2")
+@pytest.mark.sample("ranks=2")
 @pytest.mark.ranks(1, 2, 3, 5)
 def test_bidir_exchange_does_not_swap_sides(rank: int, world_size: int) -> None:
     left, right = (rank - 1) % world_size, (rank + 1) % world_size

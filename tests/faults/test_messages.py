@@ -152,7 +152,7 @@ def check_shapes_are_reported_once(rank: int, device: torch.device) -> None:
     assert printed.count("Traceback") == 1
 
 
-@pytest.mark.slow_except("ranks=2")
+@pytest.mark.sample("ranks=2")
 @pytest.mark.ranks(2, 3)
 def test_shapes_are_reported_once(rank: int) -> None:
     check_shapes_are_reported_once(rank, torch.device("cpu"))
@@ -163,7 +163,7 @@ def test_shapes_are_reported_once_on_an_accelerator(rank: int) -> None:
     check_shapes_are_reported_once(rank, accelerator.device())
 
 
-@pytest.mark.slow_except("ranks=2-close")
+@pytest.mark.sample("ranks=2-close")
 @pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize("peers", ["close", "idle"])
 def test_extra_call_that_meets_no_exchange(rank: int, peers: str) -> None:
@@ -181,7 +181,7 @@ def test_extra_call_that_meets_no_exchange(rank: int, peers: str) -> None:
     dist.barrier()
 
 
-@pytest.mark.slow_except("ranks=2-alone-False")
+@pytest.mark.sample("ranks=2-alone-False")
 @pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize("used_before", [False, True])
 @pytest.mark.parametrize("block", ["alone", "group", "function", "default group"])

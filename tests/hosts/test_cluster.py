@@ -59,6 +59,7 @@ def is_running(pid: int) -> bool:
     return Path(f"/proc/{pid}/ns/net").exists()  # A zombie has no namespaces.
 
 
+@pytest.mark.slow
 def test_a_round_trip_takes_two_delays() -> None:
     with Cluster(2, delay_ms=0) as cluster:
         listen(cluster, 1)
@@ -69,6 +70,7 @@ def test_a_round_trip_takes_two_delays() -> None:
         assert seconds >= 0.4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ipv6", [False, True])
 def test_a_partition_drops_only_the_packets_of_its_pair(ipv6: bool) -> None:
     with Cluster(3, ipv6=ipv6) as cluster:
@@ -81,6 +83,7 @@ def test_a_partition_drops_only_the_packets_of_its_pair(ipv6: bool) -> None:
         assert connect(cluster, 0, 1) is not None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("open_port", "is_reachable"), [(PORT, True), (PORT + 1, False)])
 def test_a_firewall_admits_only_its_ports(open_port: int, is_reachable: bool) -> None:
     with Cluster(2) as cluster:
@@ -90,6 +93,7 @@ def test_a_firewall_admits_only_its_ports(open_port: int, is_reachable: bool) ->
         assert (seconds is not None) == is_reachable
 
 
+@pytest.mark.slow
 def test_each_host_has_its_own_name_and_no_route_elsewhere() -> None:
     def describe() -> None:
         name = socket.gethostname()
@@ -103,6 +107,7 @@ def test_each_host_has_its_own_name_and_no_route_elsewhere() -> None:
     assert (socket.gethostname(), Path("/etc/hosts").read_text()) == machine
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("program", "exit_code", "text"),
     [
@@ -129,6 +134,7 @@ def test_a_fork_ends_like_an_interpreter(
         assert Path(directory).exists()
 
 
+@pytest.mark.slow
 def test_teardown_excludes_exit_handlers_and_blocked_destructors() -> None:
     """The deadlines for failed ranks leave the teardown out, and must still see such delays."""
 
@@ -154,6 +160,7 @@ def test_teardown_excludes_exit_handlers_and_blocked_destructors() -> None:
         assert 0 < process.teardown_seconds < process.exit_time - started - 2
 
 
+@pytest.mark.slow
 def test_a_fork_cannot_write_into_the_pipes_of_its_caller() -> None:
     reader, writer = os.pipe()
     with Cluster(1) as cluster:
@@ -163,7 +170,6 @@ def test_a_fork_cannot_write_into_the_pipes_of_its_caller() -> None:
         assert pipe.read() == ""
 
 
-@pytest.mark.hosts_sample
 def test_nothing_is_left() -> None:
     with Cluster(2, delay_ms=1) as cluster:
         cluster.start(0, ["sh", "-c", "setsid sleep 600 &"]).check()
@@ -184,6 +190,7 @@ os.kill(os.getpid(), signal.SIGKILL)
 """
 
 
+@pytest.mark.slow
 def test_the_next_run_cleans_up_after_a_killed_one(pytestconfig: pytest.Config) -> None:
     killed = subprocess.run(
         [sys.executable, "-c", KILLED_RUN],

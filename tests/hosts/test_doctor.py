@@ -45,6 +45,7 @@ def replace_firewalls(cluster: Cluster, ports: str, verdict: str = "drop") -> No
         cluster.firewall(host, ports, verdict=verdict)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ipv6", [False, True], ids=["IPv4", "IPv6"])
 def test_healthy_hosts_show_their_addresses(ipv6: bool) -> None:
     with Cluster(3, ipv6=ipv6) as cluster:
@@ -54,21 +55,18 @@ def test_healthy_hosts_show_their_addresses(ipv6: bool) -> None:
             assert f" {cluster.address(host)} 2 of 2 cpu " in report
 
 
+@pytest.mark.slow
 def test_one_host_shows_the_loopback_address() -> None:
     with Cluster(1) as cluster:
         report = cluster.ranks(lambda: run_doctor(10), 2).check()
         assert " ".join(report.split()).count(" 127.0.0.1 1 of 1 cpu ") == 2
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("own_address", "env", "cause"),
     [
-        pytest.param(
-            "127.0.1.1",
-            {},
-            "127.0.1.1, which gloo uses because the hostname resolves to it",
-            marks=pytest.mark.hosts_sample,
-        ),
+        ("127.0.1.1", {}, "127.0.1.1, which gloo uses because the hostname resolves to it"),
         ("", {}, "127.0.0.1, which gloo uses because the hostname does not resolve"),
         (None, {"GLOO_SOCKET_IFNAME": "lo"}, "because GLOO_SOCKET_IFNAME selects lo"),
     ],
@@ -81,6 +79,7 @@ def test_loopback_address(own_address: str | None, env: dict[str, str], cause: s
         assert "no problems" in diagnose(cluster, suggested_variable(report))
 
 
+@pytest.mark.slow
 def test_firewall_on_one_of_two_networks() -> None:
     with Cluster(2, interfaces=2) as cluster:
         for host in range(cluster.size):
@@ -90,6 +89,7 @@ def test_firewall_on_one_of_two_networks() -> None:
         assert "no problems" in diagnose(cluster, suggested_variable(report))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("verdict", "reason"), [("drop", "no answer"), ("reject", "Connection refused")]
 )
@@ -111,6 +111,7 @@ def test_firewall_that_admits_only_the_store(verdict: str, reason: str) -> None:
         assert "no problems" in diagnose(cluster)
 
 
+@pytest.mark.slow
 def test_firewall_and_loopback_address_are_both_reported() -> None:
     with Cluster(2, own_address="127.0.1.1") as cluster:
         replace_firewalls(cluster, str(MASTER_PORT), "reject")
@@ -119,6 +120,7 @@ def test_firewall_and_loopback_address_are_both_reported() -> None:
         assert "points to a firewall" in report
 
 
+@pytest.mark.slow
 def test_firewall_that_blocks_the_store() -> None:
     with Cluster(2) as cluster:
         cluster.firewall(0, "22")
@@ -128,6 +130,7 @@ def test_firewall_that_blocks_the_store() -> None:
         assert f"port {MASTER_PORT} (no answer)" in " ".join(job.output(1).split())
 
 
+@pytest.mark.slow
 def test_mixed_address_families() -> None:
     with Cluster(2, ipv6=True) as cluster:
         cluster.run(1, "ip", "address", "add", "10.78.0.2/24", "dev", "eth0")
@@ -135,6 +138,7 @@ def test_mixed_address_families() -> None:
         assert "gloo cannot mix IPv4 and IPv6" in report
 
 
+@pytest.mark.slow
 @pytest.mark.accelerator
 def test_nccl_job_with_a_loopback_hostname_only_warns() -> None:
     with Cluster(2, own_address="127.0.1.1") as cluster:
@@ -144,6 +148,7 @@ def test_nccl_job_with_a_loopback_hostname_only_warns() -> None:
         assert f" {cluster.address(1)} 1 of 1 cuda:1 " in report
 
 
+@pytest.mark.slow
 @pytest.mark.accelerator
 def test_nccl_job_shows_the_address_that_replaces_a_stale_variable() -> None:
     with Cluster(2, interfaces=2) as cluster:
@@ -153,6 +158,7 @@ def test_nccl_job_shows_the_address_that_replaces_a_stale_variable() -> None:
         assert f" {cluster.address(1, 1)} 1 of 1 cuda:1 " in report
 
 
+@pytest.mark.slow
 @pytest.mark.accelerator
 def test_nccl_job_behind_a_firewall() -> None:
     with Cluster(2) as cluster:

@@ -16,7 +16,7 @@ from collectives import Exchange, Ring
 from collectives.errors import ExchangeTimeout, PeerLost
 from tests.support.hosts import Cluster, Job
 
-pytestmark = pytest.mark.hosts
+pytestmark = [pytest.mark.hosts, pytest.mark.slow]
 
 
 @contextmanager

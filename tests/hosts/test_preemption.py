@@ -103,7 +103,8 @@ def late_on_rank_0(rows: int) -> Preemptible:
     return model
 
 
-@pytest.mark.parametrize("rows", [pytest.param(SMALL, marks=pytest.mark.hosts_sample), LARGE])
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("rows", [SMALL, LARGE])
 def test_sigterm_while_a_rank_waits_in_an_exchange(rows: int) -> None:
     make = partial(late_on_rank_0, rows)
     with Cluster(2) as cluster:
@@ -141,6 +142,7 @@ def preempt(job: Job, number: int, generator: random.Random) -> None:
         process.send_signal(number)
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
     ("number", "has_parts", "rows", "ranks_per_host"),
@@ -196,6 +198,7 @@ def stops_on_rank_1(place: str, *, has_parts: bool) -> Preemptible:
     return model
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_parts", [False, True])
 @pytest.mark.parametrize("fate", ["lost", "killed"])
 @pytest.mark.parametrize("place", ["before the exchange", "after backward"])

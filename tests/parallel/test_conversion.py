@@ -213,7 +213,7 @@ def test_a_job_of_the_wrong_size_is_not_hidden(kind: str) -> None:
         simulate(1, lambda adapter: convert(kind, Exchange(Ring(2), adapter))(X))
 
 
-@pytest.mark.slow_except("ranks=2-context")
+@pytest.mark.sample("ranks=2-context")
 @pytest.mark.ranks(2)
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_model_outlives_its_job(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -88,7 +88,7 @@ class Allocations(TorchDispatchMode):
         return result
 
 
-@pytest.mark.slow_except("([0, 20, 16],)")
+@pytest.mark.sample("([0, 20, 16],)")
 @pytest.mark.parametrize("cuts", CUTS, ids=str)
 def test_unet_has_the_gradients_of_one_process_without_the_whole_field(cuts: Cuts) -> None:
     original = make_unet()
@@ -138,7 +138,7 @@ class Segmenter(LightningModule):
         return torch.optim.SGD(self.parameters(), lr=0.1, momentum=0.9)
 
 
-@pytest.mark.slow_except("ranks=3")
+@pytest.mark.sample("ranks=3")
 @pytest.mark.filterwarnings("ignore::UserWarning")  # Lightning advises on workers.
 @pytest.mark.ranks(3, 4, timeout=90)
 def test_unet_trains_under_a_trainer(world_size: int) -> None:
@@ -172,7 +172,7 @@ class Stitcher(LightningModule):
         return torch.optim.SGD(self.parameters())
 
 
-@pytest.mark.slow_except("ranks=2-fit")
+@pytest.mark.sample("ranks=2-fit")
 @pytest.mark.filterwarnings("ignore::UserWarning")  # Lightning advises on workers.
 @pytest.mark.ranks(2, timeout=60)
 @pytest.mark.parametrize("method", ["fit", "validate", "test", "predict"])

@@ -58,7 +58,7 @@ def test_resnet_matches_single_process(shape: tuple[int, ...]) -> None:
     check_model(*make_job()[:2], shape)
 
 
-@pytest.mark.slow_except("3-(2, 2, 2)")
+@pytest.mark.sample("3-(2, 2, 2)")
 @pytest.mark.parametrize(
     ("ndim", "shape"), [(1, (5,)), (2, (3,)), (3, (2, 2)), (3, (2, 2, 2))], ids=str
 )
@@ -227,7 +227,7 @@ def test_unused_output_leaves_gradients_none() -> None:
     simulate(2, program)
 
 
-@pytest.mark.slow_except("ranks=2-training")
+@pytest.mark.sample("ranks=2-training")
 @pytest.mark.ranks(2, 3, 4)
 @pytest.mark.parametrize("entry", ["training", "ensemble forecast", "shard"])
 def test_dropout_masks_are_consistent_without_a_common_seed(
@@ -268,7 +268,7 @@ def test_ranks_draw_the_same_crop_from_python_and_numpy(rank: int) -> None:
     assert draw() == expected
 
 
-@pytest.mark.slow_except("ranks=2")
+@pytest.mark.sample("ranks=2")
 @pytest.mark.ranks(2, 4)
 def test_metrics_count_each_sample_once_with_the_documented_options(world_size: int) -> None:
     from torchmetrics import ConfusionMatrix
@@ -310,7 +310,7 @@ class Classifier(LightningModule):
         return torch.optim.SGD(self.parameters())
 
 
-@pytest.mark.slow_except("ranks=3")
+@pytest.mark.sample("ranks=3")
 @pytest.mark.filterwarnings("ignore::UserWarning")  # Lightning advises on workers and eval mode.
 @pytest.mark.ranks(3, 4)
 def test_trainer(world_size: int) -> None:
@@ -322,7 +322,7 @@ def test_trainer(world_size: int) -> None:
     assert relative_error(module.gradients, expected_gradients(training=training)) < 1e-10
 
 
-@pytest.mark.slow_except("ranks=2-64-true-1e-10")
+@pytest.mark.sample("ranks=2-64-true-1e-10")
 @pytest.mark.ranks(2)
 @pytest.mark.parametrize(("precision", "tolerance"), [("64-true", 1e-10), ("bf16-mixed", 0.1)])
 def test_fabric(precision: Any, tolerance: float) -> None:

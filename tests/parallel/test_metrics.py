@@ -73,7 +73,7 @@ def replica_of(exchange: Exchange[Mesh]) -> tuple[Tensor, Tensor]:
     return shard(scores, exchange, {1: "y"}), labels
 
 
-@pytest.mark.slow_except("ranks=2")
+@pytest.mark.sample("ranks=2")
 @pytest.mark.filterwarnings("ignore::UserWarning")  # torchmetrics warns about its memory use.
 @pytest.mark.ranks(2, 3, 4)
 def test_the_sync_function_gives_the_result_of_one_process(world_size: int) -> None:
@@ -84,7 +84,7 @@ def test_the_sync_function_gives_the_result_of_one_process(world_size: int) -> N
         torch.testing.assert_close(evaluate(*replica_of(exchange), dist_sync_fn=sync), expected)
 
 
-@pytest.mark.slow_except("ranks=2")
+@pytest.mark.sample("ranks=2")
 @pytest.mark.filterwarnings("ignore::UserWarning")  # torchmetrics warns about its memory use.
 @pytest.mark.ranks(2, 3, 4)
 def test_by_default_ratios_are_right_and_counts_raise(world_size: int) -> None:

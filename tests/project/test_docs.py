@@ -29,7 +29,7 @@ def runnable_pages() -> list[object]:
     return pages
 
 
-@pytest.mark.slow_except("docs/operations.md")
+@pytest.mark.sample("docs/operations.md")
 @pytest.mark.parametrize("page", runnable_pages())
 def test_code_runs(page: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)

@@ -1,6 +1,7 @@
 """The README's scripts and three faults, on ranks that start without fork and without torchrun.
 
-Windows has neither, so these are its only tests of exchanges between processes.
+Windows has neither, so these are its only tests of exchanges between processes. On every system,
+``make test`` runs the README's first example from here.
 """
 
 from __future__ import annotations
@@ -82,34 +83,34 @@ def start_two_ranks(start: Start, code: str) -> list[Process]:
     return [start(code, RANK=rank, LOCAL_RANK=rank, **job) for rank in "01"]
 
 
+def slow_on_linux(test: Callable[[Start], None]) -> Callable[[Start], None]:
+    """On Linux, forked ranks test the same behavior in less time."""
+    return pytest.mark.slow(test) if sys.platform == "linux" else test
+
+
 # ---- the README ----------------------------------------------------------------------------------
 
-only_on_windows = pytest.mark.skipif(
-    not IS_WINDOWS, reason="test_readme.py runs this script with the README's own command."
-)
 
-
-@only_on_windows
 def test_readme_lightning(start: Start) -> None:
     output = start(SCRIPTS["train_lightning.py"]).finish()
     assert "Starting with 2 processes" in output
     assert "`max_epochs=1` reached" in output
 
 
-@only_on_windows
+@slow_on_linux
 def test_readme_fabric(start: Start) -> None:
     output = start(SCRIPTS["train_fabric.py"]).finish()
     assert "Starting with 2 processes" in output
     assert re.search(r"^tensor\(\[.*\]\)$", output, re.MULTILINE)
 
 
-@only_on_windows
+@slow_on_linux
 def test_readme_torchrun(start: Start) -> None:
     for rank, process in enumerate(start_two_ranks(start, SCRIPTS["train_torchrun.py"])):
         assert f"{rank} tensor([4., 4., 4.])" in process.finish()
 
 
-@only_on_windows
+@slow_on_linux
 def test_readme_global_batch(start: Start) -> None:
     for process in start_two_ranks(start, SCRIPTS["global_batch.py"]):
         process.finish()
@@ -140,11 +141,6 @@ except ExchangeError as error:
     print("raised", json.dumps([type(error).__name__, str(error), time.monotonic() - started]))
 """
 LONG_TIMEOUT = 10 * LIMIT_SECONDS  # A rank that waits for this, even at its exit, fails the test.
-
-
-def slow_on_linux(test: Callable[[Start], None]) -> Callable[[Start], None]:
-    """On Linux, ``make test`` has these faults in ``tests/faults``, where they take less time."""
-    return pytest.mark.slow(test) if sys.platform == "linux" else test
 
 
 def seconds_until_error(process: Process, kind: str, pattern: str) -> float:

@@ -52,7 +52,7 @@ def shift_right(adapter: SimulatedAdapter, steps: int = 1, *, name: str = "a tes
 # ---- execution -----------------------------------------------------------------------------------
 
 
-@pytest.mark.slow_except("2")
+@pytest.mark.sample("2")
 @pytest.mark.parametrize("size", [2, 3, 5, 256, 1024])
 def test_ring_shift_values_and_traffic(size: int) -> None:
     simulation = Simulation(size)

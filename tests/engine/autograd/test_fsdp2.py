@@ -32,14 +32,6 @@ from tests.support import accelerator
 from tests.support.lightnings import GroupEnvironment
 from tests.support.releases import needs_model_parallel
 
-pytestmark = pytest.mark.slow_except(
-    "test_data_that_requires_grad_on_one_rank[ranks=2]",
-    "test_a_frozen_model",
-    "test_lightning_needs_no_join",
-    "test_a_rank_that_is_late_finds_the_mismatch",
-    "test_only_the_first_passes_use_the_store[ranks=4-False]",
-    "test_only_managed_parameters_get_zeros[ranks=2-False]",
-)
 
 
 @pytest.fixture(autouse=True)
@@ -135,6 +127,7 @@ def remedy_and_error(device: str) -> None:
     assert full_gradients(model) == [None] * 6
 
 
+@pytest.mark.slow
 @pytest.mark.ranks(2, 3)
 def test_plain_data_on_one_rank_and_received_tensors_on_the_others() -> None:
     remedy_and_error("cpu")
@@ -145,6 +138,7 @@ def test_plain_data_and_received_tensors_on_an_accelerator() -> None:
     remedy_and_error("cuda")
 
 
+@pytest.mark.sample("ranks=2")
 @pytest.mark.ranks(2, 3)
 def test_data_that_requires_grad_on_one_rank(rank: int) -> None:
     """Without the check, the gradients of ``first`` and ``head`` are silently mixed up."""
@@ -166,6 +160,7 @@ def test_a_frozen_model(rank: int) -> None:
         exchange.join(loss).backward()
 
 
+@pytest.mark.slow
 @pytest.mark.ranks(2)
 def test_one_of_two_calls_of_a_module(rank: int) -> None:
     exchange = Exchange(Ring, RawDDPAdapter())
@@ -177,6 +172,7 @@ def test_one_of_two_calls_of_a_module(rank: int) -> None:
         exchange.join(layer(hidden).sum()).backward()
 
 
+@pytest.mark.slow
 @pytest.mark.ranks(4)
 def test_a_collective_along_an_axis(rank: int) -> None:
     mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("column", "row"))
@@ -221,6 +217,7 @@ def test_lightning_needs_no_join(rank: int) -> None:
         trainer.fit(Module(), iter([data(rank)]))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hybrid", [False, True])
 @pytest.mark.ranks(4)
 def test_exchanges_within_rows(rank: int, hybrid: bool) -> None:
@@ -233,6 +230,7 @@ def test_exchanges_within_rows(rank: int, hybrid: bool) -> None:
         exchange.join(model(gathered)).backward()
 
 
+@pytest.mark.slow
 @pytest.mark.ranks(4)
 def test_the_error_reaches_both_axes_of_a_hybrid_mesh() -> None:
     exchange = Exchange(Ring, RawDDPAdapter())
@@ -242,6 +240,7 @@ def test_the_error_reaches_both_axes_of_a_hybrid_mesh() -> None:
         loss.backward()
 
 
+@pytest.mark.slow
 @pytest.mark.ranks(2)
 def test_a_module_that_is_first_used_late_is_compared(rank: int) -> None:
     exchange = Exchange(Ring, RawDDPAdapter())
@@ -283,6 +282,7 @@ def shifted_losses(reference: Net, size: int) -> list[Tensor]:
     return [reference(data(rank), lambda hidden: hidden) for rank in range(size)]
 
 
+@pytest.mark.slow
 @pytest.mark.ranks(2, 3)
 def test_frozen_layers_and_checkpoints_that_change_between_steps(
     rank: int, monkeypatch: pytest.MonkeyPatch
@@ -304,6 +304,7 @@ def test_frozen_layers_and_checkpoints_that_change_between_steps(
             assert_averages(model, reference, shifted_losses(reference, exchange.size))
 
 
+@pytest.mark.slow
 @pytest.mark.ranks(2, 3)
 def test_inputs_may_differ_while_gradients_are_only_accumulated() -> None:
     exchange = Exchange(Ring, RawDDPAdapter())
@@ -315,6 +316,7 @@ def test_inputs_may_differ_while_gradients_are_only_accumulated() -> None:
     assert_chain_gradients(model, exchange.size)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nested", [False, True])
 @pytest.mark.ranks(2)
 def test_inputs_may_differ_if_the_module_is_reduced_last_anyway(rank: int, nested: bool) -> None:
@@ -328,6 +330,7 @@ def test_inputs_may_differ_if_the_module_is_reduced_last_anyway(rank: int, neste
     assert_averages(model, reference, shifted_losses(reference, exchange.size))
 
 
+@pytest.mark.slow
 @pytest.mark.ranks(4)
 def test_pipeline_stages_on_their_own_meshes(rank: int) -> None:
     mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("stage", "data"))
@@ -346,6 +349,7 @@ def test_pipeline_stages_on_their_own_meshes(rank: int) -> None:
     assert_averages(stage, references[rank // 2], losses)
 
 
+@pytest.mark.slow
 @pytest.mark.ranks(2, 3)
 def test_ranks_that_join_in_different_steps(rank: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fsdp, "_WAIT_SECONDS", 0.05)
@@ -361,6 +365,7 @@ def test_ranks_that_join_in_different_steps(rank: int, monkeypatch: pytest.Monke
         assert_averages(model, reference, shifted_losses(reference, exchange.size))
 
 
+@pytest.mark.sample("ranks=4-False")
 @pytest.mark.parametrize("hybrid", [False, True])
 @pytest.mark.ranks(4)
 def test_only_the_first_passes_use_the_store(
@@ -388,6 +393,7 @@ def test_only_the_first_passes_use_the_store(
     assert walk.call_count == 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_gone", [False, True])
 @pytest.mark.ranks(2)
 def test_training_goes_on_without_the_store(
@@ -410,6 +416,7 @@ def test_training_goes_on_without_the_store(
     assert len(store.method_calls) == (1 if rank == 0 else 0)
 
 
+@pytest.mark.slow
 @pytest.mark.ranks(2)
 def test_malformed_record_of_the_check_fails_the_backward_pass(
     rank: int, monkeypatch: pytest.MonkeyPatch
@@ -433,6 +440,7 @@ def feed_unused_exchange(exchange: Exchange, layer: nn.Module) -> None:
     exchange.join(torch.zeros(())).backward()
 
 
+@pytest.mark.sample("ranks=2-False")
 @pytest.mark.parametrize("reshard_after_forward", [False, True])
 @pytest.mark.ranks(2, 3)
 def test_only_managed_parameters_get_zeros(reshard_after_forward: bool) -> None:
@@ -452,6 +460,7 @@ def test_only_managed_parameters_get_zeros(reshard_after_forward: bool) -> None:
         torch.testing.assert_close(full_gradients(layer), [torch.zeros(3, 3), None])
 
 
+@pytest.mark.slow
 @pytest.mark.ranks(2)
 def test_a_deleted_model_leaves_no_trace() -> None:
     exchange = Exchange(Ring, RawDDPAdapter())

@@ -63,7 +63,7 @@ def test_broadcast_needs_no_placeholder(size: int) -> None:
     simulate(size, check_broadcast_of_batches)
 
 
-@pytest.mark.slow_except("ranks=2")
+@pytest.mark.sample("ranks=2")
 @pytest.mark.ranks(2, 3)
 def test_broadcast_on_real_ranks_unpickles_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patch:
@@ -200,7 +200,7 @@ def test_gather_and_scatter_with_uneven_sizes(size: int) -> None:
     simulate(size, check_round_trip)
 
 
-@pytest.mark.slow_except("ranks=2")
+@pytest.mark.sample("ranks=2")
 @pytest.mark.ranks(2, 3)
 def test_gather_and_scatter_on_real_ranks() -> None:
     check_round_trip(RawDDPAdapter())

@@ -44,10 +44,6 @@ HOW_TO = Path(__file__).parents[3] / "docs/parallel/context_parallel_details.md"
 ARCHITECTURES = ["qwen3_5_text", "mamba2", "gemma2", "gpt_oss", "gemma3"]
 BOTH_AXES: dict[str, Any] = {"size": (2, 2), "axis": (0, 1)}
 
-pytestmark = pytest.mark.slow_except(
-    "test_architecture_behaves_as_documented[mistral]",
-    "test_architectures_that_the_ring_cannot_serve[{'size': 3}-qwen3_5_text]",
-)
 
 
 def documented_architectures() -> list[Any]:
@@ -63,6 +59,7 @@ def documented_architectures() -> list[Any]:
     ]
 
 
+@pytest.mark.sample("mistral")
 @pytest.mark.parametrize(("model_type", "result"), documented_architectures())
 def test_architecture_behaves_as_documented(model_type: str, result: str) -> None:
     model = small_model(model_type)
@@ -84,6 +81,7 @@ def test_architecture_behaves_as_documented(model_type: str, result: str) -> Non
                 sharding_error(model, BATCHES, method="ring")
 
 
+@pytest.mark.sample("{'size': 3}-qwen3_5_text")
 @pytest.mark.parametrize("name", ARCHITECTURES)
 @pytest.mark.parametrize(
     "options",
@@ -96,6 +94,7 @@ def test_architectures_that_the_ring_cannot_serve(name: str, options: dict[str, 
     assert sharding_error(model, batches, **options) < 1e-5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ARCHITECTURES)
 @refuses_gathers
 def test_one_and_five_ranks_and_bf16(name: str) -> None:
@@ -106,6 +105,7 @@ def test_one_and_five_ranks_and_bf16(name: str) -> None:
     assert sharding_error(model.bfloat16(), batches, 2) < 0.02
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ARCHITECTURES)
 @pytest.mark.ranks(2, timeout=120)
 @refuses_gathers
@@ -125,6 +125,7 @@ def test_memory_and_computation_are_divided(name: str) -> None:
     assert flops(model) < 0.6 * flops(original)
 
 
+@pytest.mark.slow
 @refuses_gathers
 def test_a_model_with_an_unknown_mixer_still_divides_its_memory() -> None:
     original, batch = small_model("bloom"), make_batch("plain", 128)
@@ -136,6 +137,7 @@ def test_a_model_with_an_unknown_mixer_still_divides_its_memory() -> None:
         assert max(simulate(2, program)) < 0.6 * saved_bytes(original, batch)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["qwen3_5_text", "gpt_oss"])
 @refuses_gathers
 def test_a_data_parallel_axis(name: str) -> None:
@@ -150,6 +152,7 @@ def test_a_data_parallel_axis(name: str) -> None:
     assert relative_error(sum(simulate(4, program)) / 2, sum(expected)) < 1e-5  # type: ignore[arg-type]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("use_reentrant", [False, True])
 @pytest.mark.parametrize("name", ["qwen3_5_text", "gpt_oss", "recurrent_gemma"])
 @refuses_gathers
@@ -162,6 +165,7 @@ def test_gradient_checkpointing(name: str, use_reentrant: bool) -> None:
         assert sharding_error(small_model(name), BATCHES[1:2], 2, step) < 1e-5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["gemma2", "qwen3_5_text", "gemma3"])
 @refuses_gathers
 def test_generation_and_other_models_are_not_affected(name: str) -> None:

@@ -53,7 +53,7 @@ def test_with_fewer_heads_than_ranks_keys_and_values_are_gathered() -> None:
         assert sharding_error(small_model("gpt_oss"), BATCHES[1:], 5) < 1e-5
 
 
-@pytest.mark.slow_except("size0-axis0")
+@pytest.mark.sample("size0-axis0")
 @pytest.mark.parametrize(
     ("size", "axis"), [((2, 2), (0, 1)), ((2, 3), (1, 0)), ((1, 2), (0, 1)), ((2, 1), (0, 1))]
 )

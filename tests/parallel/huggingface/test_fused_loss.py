@@ -42,18 +42,7 @@ from tests.support.language_models import (
 from tests.support.lightnings import GroupEnvironment
 from tests.support.sharded import gather_debug_mode
 
-pytestmark = [
-    pytest.mark.filterwarnings("ignore::lightning.fabric.utilities.warnings.PossibleUserWarning"),
-    pytest.mark.slow_except(
-        "test_loss_and_gradients[(2,)-linear]",
-        "test_loss_and_gradients[(2, 2)-scaled]",
-        "test_architectures[capped]",
-        "test_batch_without_labels",
-        "test_memory_is_also_saved_in_one_process",
-        "test_other_uses_of_the_logits_are_refused[z-loss]",
-        "test_fsdp2[ranks=2-root]",
-    ),
-]
+pytestmark = pytest.mark.filterwarnings("ignore::lightning.fabric.utilities.warnings.PossibleUserWarning")
 
 BATCH = make_batch("padded")
 HEADS = {"linear": "llama", "scaled": "cohere"}  # Only the first can use linear_cross_entropy.
@@ -92,6 +81,7 @@ def fused_error(
     return float(torch.tensor(errors).max())
 
 
+@pytest.mark.sample("(2,)-linear", "(2, 2)-scaled")
 @pytest.mark.parametrize("head", HEADS)
 @pytest.mark.parametrize("shape", [(1,), (2,), (3,), (2, 2)], ids=str)
 def test_loss_and_gradients(head: str, shape: tuple[int, ...]) -> None:
@@ -112,11 +102,13 @@ MODELS: dict[str, Callable[[], Any]] = {
 }
 
 
+@pytest.mark.sample("capped")
 @pytest.mark.parametrize("name", MODELS)
 def test_architectures(name: str) -> None:
     assert fused_error(MODELS[name]()) < 1e-5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("model_type", ["gemma3", "llava"])
 def test_vision_language_model(model_type: str) -> None:
     vision = {"hidden_size": 16, "intermediate_size": 16, "image_size": 8, "patch_size": 4}
@@ -132,6 +124,7 @@ def test_vision_language_model(model_type: str) -> None:
     assert fused_error(model, batch) < 1e-5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("head", HEADS)
 def test_arguments_of_the_loss(head: str) -> None:
     model, tokens = small_model(HEADS[head]), BATCH["input_ids"]
@@ -170,6 +163,7 @@ def weighted_loss(logits: Tensor, labels: Tensor, **_: Any) -> Tensor:
     return (losses * torch.arange(len(losses))).mean()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("function", [masked_loss, smoothed_loss, weighted_loss])
 def test_custom_loss_function(function: Any) -> None:
     model = small_model()
@@ -178,6 +172,7 @@ def test_custom_loss_function(function: Any) -> None:
         assert fused_error(model, shape=(3,)) < 1e-5
 
 
+@pytest.mark.slow
 def test_hook_with_a_learned_temperature() -> None:
     model = small_model()
     model.lm_head.temperature = nn.Parameter(torch.tensor(0.5))
@@ -185,6 +180,7 @@ def test_hook_with_a_learned_temperature() -> None:
     assert fused_error(model) < 1e-5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [
@@ -200,6 +196,7 @@ def test_peft(options: Any) -> None:
     assert fused_error(model) < 1e-5
 
 
+@pytest.mark.slow
 def test_head_that_is_replaced_after_the_conversion() -> None:
     model, head = small_model(), nn.Linear(32, 128)
 
@@ -212,6 +209,7 @@ def test_head_that_is_replaced_after_the_conversion() -> None:
     assert fused_error(model, step=step) < 1e-5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("head", HEADS)
 @pytest.mark.parametrize("autocast", [False, True], ids=["bf16", "autocast"])
 def test_half_precision_is_as_accurate_as_one_process(head: str, autocast: bool) -> None:
@@ -270,6 +268,7 @@ def assert_refused(model: Any, step: Any = loss_and_gradient) -> None:
     simulate(2, program)
 
 
+@pytest.mark.sample("z-loss")
 @pytest.mark.parametrize("name", REFUSED)
 def test_other_uses_of_the_logits_are_refused(name: str) -> None:
     def hook(_: nn.Module, args: Any, logits: Tensor) -> None:
@@ -280,12 +279,14 @@ def test_other_uses_of_the_logits_are_refused(name: str) -> None:
     assert_refused(model)
 
 
+@pytest.mark.slow
 def test_backward_hook_is_refused() -> None:
     model = small_model()
     model.lm_head.register_full_backward_pre_hook(lambda _, grads: (-grads[0],))
     assert_refused(model)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("head", HEADS)
 def test_double_backward_is_refused(head: str) -> None:
     def step(model: Any, batch: Any) -> None:
@@ -294,6 +295,7 @@ def test_double_backward_is_refused(head: str) -> None:
     assert_refused(small_model(HEADS[head]), step)
 
 
+@pytest.mark.slow
 def test_head_without_a_linear_function_is_refused() -> None:
     class Head(nn.Linear):
         def forward(self, x: Tensor) -> Tensor:
@@ -304,12 +306,14 @@ def test_head_without_a_linear_function_is_refused() -> None:
     assert_refused(model)
 
 
+@pytest.mark.slow
 def test_model_without_a_head_is_refused() -> None:
     for model in (NanoGPT(), small_model(head="ForSequenceClassification")):
         with pytest.raises(ArgumentError, match="fused_loss=True expects"):
             simulate(1, partial(fused, model))
 
 
+@pytest.mark.slow
 def test_only_training_calls_with_labels_lose_their_logits() -> None:
     model, tokens = small_model(), BATCH["input_ids"]
     expected = model(tokens, labels=tokens)
@@ -332,10 +336,12 @@ def test_only_training_calls_with_labels_lose_their_logits() -> None:
     simulate(2, program)
 
 
+@pytest.mark.slow
 def test_evaluation_mode_is_fused_if_grad_is_enabled() -> None:
     assert fused_error(small_model().eval()) < 1e-5
 
 
+@pytest.mark.slow
 def test_a_frozen_model_keeps_its_logits_unless_an_input_requires_grad() -> None:
     model = small_model().eval().requires_grad_(False)
     tokens = BATCH["input_ids"]
@@ -368,6 +374,7 @@ class Renamed(transformers.LlamaForCausalLM):  # type: ignore[no-untyped-call]
 TOKENS, LABELS = BATCH["input_ids"], BATCH["labels"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("subclass", "args", "kwargs", "has_name"),
     [
@@ -390,6 +397,7 @@ def test_labels_of_a_subclass(subclass: Any, args: Any, kwargs: Any, has_name: b
     simulate(2, program)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("return_dict", [True, False])
 def test_fields_of_the_output_keep_their_positions(return_dict: bool) -> None:
     model = small_model("mixtral", output_router_logits=True)
@@ -407,6 +415,7 @@ def test_fields_of_the_output_keep_their_positions(return_dict: bool) -> None:
     simulate(2, program)
 
 
+@pytest.mark.slow
 def test_using_the_logits_of_the_output_raises() -> None:
     model = small_model()
 
@@ -438,6 +447,7 @@ def test_using_the_logits_of_the_output_raises() -> None:
     simulate(2, program)
 
 
+@pytest.mark.slow
 @pytest.mark.ranks(2, timeout=120)
 def test_logits_of_the_output_keep_nothing_alive() -> None:
     model = converted_for_training(RawDDPAdapter())
@@ -449,6 +459,7 @@ def test_logits_of_the_output_keep_nothing_alive() -> None:
     assert logits.grad_fn is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wrapper", ["unused parameters", "static graph", "fsdp2"])
 @pytest.mark.ranks(2, timeout=120)
 def test_logits_of_the_output_pass_through_wrappers(wrapper: str) -> None:
@@ -465,6 +476,7 @@ def test_logits_of_the_output_pass_through_wrappers(wrapper: str) -> None:
     assert is_fused(wrapped(**BATCH))
 
 
+@pytest.mark.slow
 @pytest.mark.ranks(2, timeout=120)
 def test_no_allocation_grows_with_tokens_times_vocabulary() -> None:
     check_allocations()
@@ -494,6 +506,7 @@ def check_allocations() -> None:
         assert largest_allocation(head, fused_loss=False) >= 4 * weight_bytes
 
 
+@pytest.mark.slow
 def test_gradient_of_the_embedding_is_not_copied() -> None:
     def program(adapter: Adapter) -> bool:
         weight, addresses = nn.Parameter(torch.ones(128, 4)), []
@@ -526,6 +539,7 @@ def check_trained(model: Any) -> None:
     torch.testing.assert_close(weights, list(reference.parameters()))
 
 
+@pytest.mark.slow
 @pytest.mark.ranks(2, timeout=120)
 def test_copies() -> None:
     original = converted_for_training(RawDDPAdapter())
@@ -535,6 +549,7 @@ def test_copies() -> None:
         assert is_fused(model(**BATCH))
 
 
+@pytest.mark.sample("ranks=2-root")
 @pytest.mark.parametrize("owner", ["root", "head", "head and norm"])
 @pytest.mark.ranks(2, timeout=120)
 def test_fsdp2(owner: str) -> None:
@@ -549,6 +564,7 @@ def test_fsdp2(owner: str) -> None:
         check_trained(model)
 
 
+@pytest.mark.slow
 @pytest.mark.ranks(2, timeout=120)
 def test_weight_that_fsdp2_frees_before_the_loss_is_refused() -> None:
     model = small_model("bert", "ForMaskedLM", is_decoder=False, tie_word_embeddings=False)
@@ -559,6 +575,7 @@ def test_weight_that_fsdp2_frees_before_the_loss_is_refused() -> None:
         model(**BATCH)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("returns_output", [False, True], ids=["loss", "whole output"])
 @pytest.mark.ranks(2, timeout=120)
 def test_lightning(returns_output: bool, world_size: int) -> None:
@@ -581,6 +598,7 @@ def test_lightning(returns_output: bool, world_size: int) -> None:
     check_trained(module.model)
 
 
+@pytest.mark.slow
 @pytest.mark.ranks(2, timeout=120)
 def test_fabric(world_size: int) -> None:
     fabric = Fabric(

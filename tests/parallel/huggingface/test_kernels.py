@@ -35,7 +35,7 @@ from tests.support.language_models import (
 from tests.support.sharded import gather_debug_mode
 
 
-@pytest.mark.slow_except("mamba2")
+@pytest.mark.sample("mamba2")
 @pytest.mark.parametrize("name", ["mamba2", "gpt_oss"])
 @refuses_gathers
 def test_autograd_grad_autocast_and_short_sequences(name: str) -> None:

@@ -39,7 +39,7 @@ from tests.support.language_models import (
 )
 
 
-@pytest.mark.slow_except("False")
+@pytest.mark.sample("False")
 @pytest.mark.parametrize("use_reentrant", [False, True])
 def test_gradient_checkpointing(use_reentrant: bool) -> None:
     def step(model: Any, batch: Batch) -> tuple[Tensor, Tensor]:
@@ -82,7 +82,7 @@ def test_outputs_from_inside_the_layers() -> None:
     assert sharding_error(small_model("mixtral", output_router_logits=True), BATCHES) < 1e-5
 
 
-@pytest.mark.slow_except("(1, 2)")
+@pytest.mark.sample("(1, 2)")
 @meshes
 @refuses_gathers
 def test_gradients_of_parameters_are_exact_with_autograd_grad(shape: tuple[int, int]) -> None:

@@ -272,7 +272,7 @@ def test_dpo(shape: tuple[int, int]) -> None:
     check(small_model(), job, shape)
 
 
-@pytest.mark.slow_except(
+@pytest.mark.sample(
     "-llama-(1, 2)", "ForSequenceClassification-bert-(1, 2)", "ForTokenClassification-bert-(2, 2)"
 )
 @meshes
@@ -332,7 +332,7 @@ def test_packed_documents_are_separated_only_without_a_cache_as_in_transformers(
     assert sharding_error(model, batches) < 1e-5
 
 
-@pytest.mark.slow_except("(30, 11)-False")
+@pytest.mark.sample("(30, 11)-False")
 @refuses_gathers
 @pytest.mark.parametrize("use_cache", [False, True])
 @pytest.mark.parametrize("lengths", [(30, 11), (5, 0, 36)], ids=str)
@@ -363,7 +363,7 @@ def test_packed_documents_with_checkpoints_but_without_gradients() -> None:
     assert sharding_error(original, BATCHES[2:], 2, step) < 1e-5
 
 
-@pytest.mark.slow_except("plain")
+@pytest.mark.sample("plain")
 @pytest.mark.parametrize("variant", ["plain", "lora", "checkpointing", "pickle", "deepcopy"])
 def test_nothing_remains_after_remove_parallelism(variant: str) -> None:
     from peft import LoraConfig, get_peft_model
@@ -472,7 +472,7 @@ def test_a_copied_layer_can_be_put_into_the_model() -> None:
     assert sharding_error(small_model(), BATCHES, 2, step) < 1e-5
 
 
-@pytest.mark.slow_except("fused")
+@pytest.mark.sample("fused")
 @pytest.mark.parametrize("variant", ["plain", "fused"])
 def test_export_in_one_process(variant: str) -> None:
     original = small_model(use_cache=False)

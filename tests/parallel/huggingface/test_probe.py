@@ -33,7 +33,7 @@ from tests.support.language_models import (
 )
 
 
-@pytest.mark.slow_except("<lambda>0-dtype0")
+@pytest.mark.sample("<lambda>0-dtype0")
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 @pytest.mark.parametrize(
     "function",

@@ -94,7 +94,7 @@ def functional_weights(model: Any, x: Tensor) -> tuple[Tensor, ...]:
     return loss, *torch.autograd.grad(loss, weight, retain_graph=True)
 
 
-@pytest.mark.slow_except("(1, 2)-custom_module", "(1, 2)-patched_forward")
+@pytest.mark.sample("(1, 2)-custom_module", "(1, 2)-patched_forward")
 @pytest.mark.parametrize(
     "job",
     [

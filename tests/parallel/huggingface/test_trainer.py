@@ -51,22 +51,12 @@ tokenizers = pytest.importorskip("tokenizers")
 # These packages import their classes on first use. Forked ranks inherit them.
 TRAINERS = {name: getattr(trl, f"{name}Trainer") for name in ("SFT", "DPO", "KTO", "Reward")}
 
-pytestmark = [
-    pytest.mark.filterwarnings(
+pytestmark = pytest.mark.filterwarnings(
         "ignore:`return_outputs=True`:FutureWarning",  # TRL's way to call compute_metrics
         "ignore:`label_smoothing_factor` is deprecated:FutureWarning",
         "ignore:This DataLoader will create",  # more workers than cores
         "ignore:Grad strides do not match bucket view strides",  # SegFormer, also in plain DDP
-    ),
-    pytest.mark.slow_except(
-        "test_equals_one_process[ranks=2-plain]",
-        "test_equals_one_process[ranks=2-sft]",
-        "test_domain_parallel[ranks=2-classification]",
-        "test_a_plain_loop[ranks=2]",
-        "test_a_forgotten_line_raises",
-        "test_another_object_raises",
-    ),
-]
+    )
 
 Job = Callable[[Path], Any]  # Creates a Trainer, given its output directory.
 SMOLLM2 = "HuggingFaceTB/SmolLM2-135M-Instruct"
@@ -366,6 +356,7 @@ def ranks(*sizes: int, timeout: float = 120) -> pytest.MarkDecorator:
 # ---- Training, evaluation and prediction ---------------------------------------------------------
 
 
+@pytest.mark.sample("ranks=2-plain", "ranks=2-sft")
 @pytest.mark.parametrize("job", JOBS)
 @ranks(2)
 def test_equals_one_process(job: str, rank: int, world_size: int, tmp_path: Path) -> None:
@@ -381,6 +372,7 @@ def test_equals_one_process_per_replica(
     compare((JOBS | MORE_JOBS)[job], tmp_path, rank, world_size, mesh_for(world_size))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("job", ["plain", pytest.param("stream", marks=pytest.mark.matrix)])
 @ranks(4)
 def test_replicas_need_not_be_adjacent(job: str, rank: int, tmp_path: Path) -> None:
@@ -413,6 +405,7 @@ def check_resuming(name: str, folder: Path, rank: int, size: int) -> None:
     compare(job, folder, rank, size, mesh_for(size), resume)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("job", ["plain", "stream"])
 @ranks(2)
 def test_resuming(job: str, rank: int, tmp_path: Path) -> None:
@@ -426,6 +419,7 @@ def test_resuming_on_more_ranks(job: str, rank: int, world_size: int, tmp_path: 
     check_resuming(job, tmp_path, rank, world_size)
 
 
+@pytest.mark.slow
 @ranks(4)
 def test_the_accelerator_counts_replicas(rank: int, tmp_path: Path) -> None:
     with launch(tmp_path / "store", rank, 4):
@@ -442,6 +436,7 @@ def test_the_accelerator_counts_replicas(rank: int, tmp_path: Path) -> None:
             assert view.gather_for_metrics(letters) == list("abc")
 
 
+@pytest.mark.slow
 @ranks(2)
 def test_evaluating_before_training(rank: int, tmp_path: Path) -> None:
     def program(trainer: Any) -> dict[str, Any]:
@@ -451,6 +446,7 @@ def test_evaluating_before_training(rank: int, tmp_path: Path) -> None:
     compare(partial(plain, max_steps=1), tmp_path, rank, 2, program=program)
 
 
+@pytest.mark.slow
 @ranks(2)
 def test_a_model_that_is_not_wrapped_is_refused(rank: int, tmp_path: Path) -> None:
     with launch(tmp_path / "store", rank, 2):
@@ -461,6 +457,7 @@ def test_a_model_that_is_not_wrapped_is_refused(rank: int, tmp_path: Path) -> No
             trainer.train()
 
 
+@pytest.mark.slow
 @ranks(2)
 def test_one_replica_gathers_nothing(rank: int, tmp_path: Path) -> None:
     with launch(tmp_path / "store", rank, 2):
@@ -470,6 +467,7 @@ def test_one_replica_gathers_nothing(rank: int, tmp_path: Path) -> None:
             assert trainer.accelerator.gather_for_metrics(data) == data
 
 
+@pytest.mark.slow
 @ranks(2)
 def test_a_converted_model_can_be_copied_and_given_to_another_trainer(
     rank: int, tmp_path: Path
@@ -507,6 +505,7 @@ def test_on_an_accelerator(
     assert hasattr(parameter, "device_mesh") == (job == "fsdp2")
 
 
+@pytest.mark.slow
 @ranks(1)
 def test_docstring_example() -> None:
     """This runs in its own process, because accelerate keeps global state."""
@@ -534,6 +533,7 @@ def steps_of_a_scheduler(accelerator: Any) -> Callable[[], int]:
     return step
 
 
+@pytest.mark.slow
 @ranks(2, 4)
 def test_a_scheduler_steps_once_per_replica(rank: int, world_size: int, tmp_path: Path) -> None:
     with launch(tmp_path / "store", rank, world_size):
@@ -546,6 +546,7 @@ def test_a_scheduler_steps_once_per_replica(rank: int, world_size: int, tmp_path
         assert accelerate.PartialState().num_processes == world_size
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*Profiler clears events")
 @pytest.mark.filterwarnings("ignore:with_modules is deprecated")  # accelerate, on torch 2.16
 @ranks(4)
@@ -581,6 +582,7 @@ def test_methods_that_read_the_global_state_count_replicas(rank: int, tmp_path: 
         assert len(list(traces.iterdir())) == 4
 
 
+@pytest.mark.slow
 @ranks(2)
 def test_one_replica_joins_nothing(rank: int, tmp_path: Path) -> None:
     with launch(tmp_path / "store", rank, 2):
@@ -648,6 +650,7 @@ def split_images(trainer: Any, mesh: Mesh | None) -> list[float]:
     return record_shares(next(x for x in trainer.model.modules() if isinstance(x, torch.nn.Conv2d)))
 
 
+@pytest.mark.sample("ranks=2-classification")
 @pytest.mark.parametrize("task", ["classification", "segmentation"])
 @ranks(2)
 def test_domain_parallel(task: str, rank: int, tmp_path: Path) -> None:
@@ -700,6 +703,7 @@ class Loop:
         return {"logs": logs, "update": update, "lr": scheduler.get_last_lr()}
 
 
+@pytest.mark.sample("ranks=2")
 @ranks(2, 4)
 def test_a_plain_loop(rank: int, world_size: int, tmp_path: Path) -> None:
     mesh = mesh_for(world_size)
@@ -757,6 +761,7 @@ def test_a_loss_that_gathers_from_all_ranks_is_refused(rank: int, tmp_path: Path
 # ---- The model after training --------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fused_loss", [False, True], ids=["logits", "fused"])
 @ranks(2)
 def test_the_model_runs_after_end_training(fused_loss: bool, rank: int, tmp_path: Path) -> None:
@@ -782,6 +787,7 @@ def test_the_model_runs_after_end_training(fused_loss: bool, rank: int, tmp_path
     torch.testing.assert_close(model(**batch)[:2], expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", ["converted first", "prepared first"])
 @pytest.mark.parametrize("kind", ["context", "fused", "domain"])
 @ranks(2)
@@ -926,6 +932,7 @@ def test_a_forgotten_line_raises(rank: int, tmp_path: Path) -> None:
                 stage()
 
 
+@pytest.mark.slow
 @ranks(2)
 def test_model_init_must_convert_the_model(rank: int, tmp_path: Path) -> None:
     with launch(tmp_path / "store", rank, 2):
@@ -942,6 +949,7 @@ def test_model_init_must_convert_the_model(rank: int, tmp_path: Path) -> None:
         assert trainer.train().global_step == 1
 
 
+@pytest.mark.slow
 @ranks(2)
 def test_what_cannot_be_exact_raises(
     rank: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -985,6 +993,7 @@ def test_what_cannot_be_exact_raises(
             trainer.train()
 
 
+@pytest.mark.slow
 @ranks(2)
 def test_independent_processes_raise(rank: int, tmp_path: Path) -> None:
     """This is what a Trainer does under torchrun if it has neither a GPU nor ``use_cpu``."""
@@ -995,6 +1004,7 @@ def test_independent_processes_raise(rank: int, tmp_path: Path) -> None:
         HFTrainerAdapter(trainer, replicate="ring")
 
 
+@pytest.mark.slow
 @ranks(4)
 def test_the_axes_of_the_model_and_of_the_adapter_must_agree(rank: int, tmp_path: Path) -> None:
     with launch(tmp_path / "store", rank, 4):
@@ -1008,6 +1018,7 @@ def test_the_axes_of_the_model_and_of_the_adapter_must_agree(rank: int, tmp_path
         assert trainer.accelerator.num_processes == 2
 
 
+@pytest.mark.slow
 @ranks(2)
 def test_a_forgotten_line_in_a_plain_loop_raises(rank: int, tmp_path: Path) -> None:
     with launch(tmp_path / "store", rank, 2):
@@ -1028,6 +1039,7 @@ def test_a_forgotten_line_in_a_plain_loop_raises(rank: int, tmp_path: Path) -> N
             HFTrainerAdapter(plain(tmp_path), replicate="ring", model=loop.model)
 
 
+@pytest.mark.slow
 @ranks(1)
 def test_a_missing_name_is_refused_before_anything_is_changed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -124,7 +124,7 @@ def make_trainer(world_size: int, **options: Any) -> pl.Trainer:
     )
 
 
-@pytest.mark.slow_except("ranks=3")
+@pytest.mark.sample("ranks=3")
 @pytest.mark.ranks(3, 4, timeout=120)
 def test_trainer_with_accumulation_checkpointing_and_validation(world_size: int) -> None:
     module = FineTune()
@@ -148,7 +148,7 @@ def test_fabric(world_size: int) -> None:
         train(model, fabric.setup_dataloaders(DataLoader(DATASET)))
 
 
-@pytest.mark.slow_except("ranks=2-lightning-gemma3")
+@pytest.mark.sample("ranks=2-lightning-gemma3")
 @pytest.mark.parametrize(
     ("runtime", "name"),
     [

@@ -46,7 +46,7 @@ def rows_under(layout: Layout) -> torch.Tensor:
     return local
 
 
-@pytest.mark.slow_except("0")
+@pytest.mark.sample("0")
 @pytest.mark.parametrize("seed", range(3))
 def test_any_layout_becomes_any_other(seed: int) -> None:
     def program(adapter: Adapter) -> None:

@@ -147,7 +147,7 @@ def test_dropout_is_independent_between_shards() -> None:
     assert len(exchange.all_gather(torch.rand(1)).unique()) == 1  # The generators still agree.
 
 
-@pytest.mark.slow_except("samples")
+@pytest.mark.sample("samples")
 @pytest.mark.parametrize("dim", [0, 1, 2], ids=["samples", "heads", "tokens"])
 def test_empty_shards_need_no_gather(dim: int) -> None:
     def attend(query: Tensor, key: Tensor, value: Tensor, **options: Any) -> Tensor:

@@ -36,7 +36,7 @@ def varies_along_one_dim(ranks: Integers) -> bool:
     return len(varying) == 1
 
 
-@pytest.mark.slow_except("False")
+@pytest.mark.sample("False")
 @pytest.mark.parametrize("zigzag", [False, True])
 def test_one_sharded_dimension(zigzag: bool) -> None:
     for old, new, dim in product(SHAPES, SHAPES, (-3, -2, -1)):
