@@ -13,18 +13,18 @@ RUNTIMES = ("lightning", "fabric", "raw")
 
 
 def runtimes(
-    *features: str, only: Collection[str] = RUNTIMES, slow: Collection[str] = ()
+    *features: str, only: Collection[str] = RUNTIMES, matrix: Collection[str] = ()
 ) -> pytest.MarkDecorator:
     """Parametrize a test over ``runtime``, and over ``feature`` if several are given.
 
     Args:
         *features: The rows of the table that the test covers.
         only: The runtimes to test.
-        slow: The features and runtimes that run only in ``make matrix``.
+        matrix: The features and runtimes that run only in ``make matrix``.
     """
     cases, first = [], int(len(features) == 1)
     for feature, runtime in itertools.product(features, only):
         marks = [pytest.mark.cell(feature, runtime)]
-        marks += [pytest.mark.matrix] * bool({feature, runtime} & set(slow))
+        marks += [pytest.mark.matrix] * bool({feature, runtime} & set(matrix))
         cases.append(pytest.param(*(feature, runtime)[first:], marks=marks))
     return pytest.mark.parametrize(("feature", "runtime")[first:], cases)

@@ -78,15 +78,15 @@ def check_step(exchange: Exchange, compiled: Any, original: Any, batch: Batch) -
     assert relative_error(exchange.all_reduce(gradient, "mean"), expected_gradient) < 1e-5
 
 
-def case(compile_: Callable[..., Any], checkpoints: str, order: str, *, slow: bool = True) -> Any:
-    return pytest.param(compile_, checkpoints, order, marks=[pytest.mark.matrix] if slow else [])
+def case(compile_: Callable[..., Any], checkpoints: str, order: str, *, matrix: bool = True) -> Any:
+    return pytest.param(compile_, checkpoints, order, marks=[pytest.mark.matrix] if matrix else [])
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("compile_", "checkpoints", "order"),
     [
-        case(compile_layers, "non-reentrant", "compile first", slow=False),
+        case(compile_layers, "non-reentrant", "compile first", matrix=False),
         case(compile_layers, "none", "convert first"),
         case(compile_layers, "reentrant", "convert first"),
         case(compile_model, "none", "compile first"),
