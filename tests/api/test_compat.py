@@ -76,6 +76,11 @@ def test_subgroups_use_global_ranks(rank: int) -> None:
     groups = [dist.new_group([0, 2]), dist.new_group([1, 3])]
     group, peer = groups[rank % 2], (rank + 2) % 4
     assert compat.neighbour_exchange(peer, peer, torch.tensor(rank), group=group).item() == peer
+    sides = torch.tensor(10 * rank), torch.tensor(10 * rank + 1)
+    from_right, from_left = compat.neighbour_exchange_bidir(peer, peer, *sides, group=group)
+    assert (from_right, from_left) == (10 * peer, 10 * peer + 1)
+    with pytest.raises(ArgumentError, match="global rank of a group member"):
+        compat.neighbour_exchange_bidir(peer, (rank + 1) % 4, *sides, group=group)
     with pytest.raises(ArgumentError, match=rf"global rank of a group member \({rank % 2}, "):
         compat.neighbour_exchange(peer, (rank + 1) % 4, torch.tensor(rank), group=group)
     with pytest.raises(ContextError, match="only on the ranks of the group"):

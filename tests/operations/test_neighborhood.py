@@ -363,3 +363,44 @@ def test_schedule_follows_its_graphs(size: int) -> None:
     for step in range(4):
         expected = schedule[step].mixing_matrix() @ expected
     np.testing.assert_allclose(simulate(size, program), expected, rtol=1e-14)
+
+
+def test_step_selects_the_graph_of_a_schedule() -> None:
+    def program(adapter: Adapter, step: int) -> list[float]:
+        exchange = Exchange(Schedule.one_peer_exponential(4), adapter)
+        x = torch.tensor(float(exchange.rank))
+        (gathered,) = exchange.neighbor_allgather(x, step=step)
+        (routed,) = exchange.neighbor_alltoall([x], step=step)
+        return [gathered.item(), routed.item()]
+
+    for step, offset in enumerate([1, 2]):
+        assert simulate(4, program, step) == [[(rank - offset) % 4] * 2 for rank in range(4)]
+
+
+def test_neighbor_alltoall_receives_the_shapes_of_like() -> None:
+    def program(adapter: Adapter) -> list[list[float]]:
+        exchange = Exchange(Ring, adapter)
+        x = torch.full((1 + exchange.rank,), float(exchange.rank))
+        like = [torch.empty(1 + peer % 3) for peer in (exchange.rank - 1, exchange.rank + 1)]
+        return [y.tolist() for y in exchange.neighbor_alltoall([x, x], like=like)]
+
+    assert simulate(3, program)[0] == [[2, 2, 2], [1, 1]]
+
+
+def test_neighbor_alltoall_expects_what_it_sends_in_the_same_direction() -> None:
+    """Each of the four directions of a mesh has a shape of its own."""
+
+    def program(adapter: Adapter) -> list[int]:
+        exchange = Exchange(Mesh((2, 3), periodic=True), adapter)
+        return [len(y) for y in exchange.neighbor_alltoall([torch.ones(n) for n in (1, 2, 3, 4)])]
+
+    assert simulate(6, program) == [[2, 1, 4, 3]] * 6
+
+
+def test_compiled_code_follows_a_schedule() -> None:
+    def program(adapter: Adapter) -> list[float]:
+        exchange = Exchange(Schedule.cycle([Graph(1, []), Graph(1, [(0, 0)])]), adapter)
+        gather = torch.compile(exchange.neighbor_allgather, backend="eager", fullgraph=True)
+        return [len(gather(torch.ones(()), step=step)) for step in (0, 1)]
+
+    assert simulate(1, program) == [[0, 1]]

@@ -350,6 +350,19 @@ def test_check_adjoint_detects_a_wrong_gradient(size: int) -> None:
     simulate(size, program)
 
 
+def test_check_adjoint_takes_a_seed_and_a_tolerance() -> None:
+    def program(adapter: SimulatedAdapter) -> None:
+        exchange = Exchange(Ring, adapter)
+        x = torch.arange(3.0, dtype=torch.float64)
+
+        def error(seed: int) -> float:
+            return check_adjoint(exchange, lambda x: x + x.detach(), x, seed=seed, tolerance=1)
+
+        assert 0 < error(1) == error(1) != error(2)
+
+    simulate(2, program)
+
+
 @pytest.mark.parametrize("size", [1, 3])
 def test_check_adjoint_refuses_zeros_but_not_empty_tensors(size: int) -> None:
     def program(adapter: SimulatedAdapter) -> None:

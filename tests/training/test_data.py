@@ -44,6 +44,18 @@ def test_sampler_replicates_along_the_axes_and_partitions_across_the_others(
     assert sorted(index for group in groups for index in samples[group[0]]) == list(range(12))
 
 
+@pytest.mark.parametrize("options", [{"seed": 7}, {"drop_last": True}, {"shuffle": False}], ids=str)
+def test_sampler_takes_the_options_of_torchs_sampler(options: dict[str, Any]) -> None:
+    dataset: Any = range(11)
+
+    def program(adapter: Adapter) -> list[int]:
+        exchange = Exchange(Mesh((3, 2), axes=("y", "x")), adapter)
+        return list(distributed_sampler(dataset, exchange, replicate="x", **options))
+
+    expected = [list(DistributedSampler(dataset, 3, rank // 2, **options)) for rank in range(6)]
+    assert simulate(6, program) == expected
+
+
 def test_sampler_rejects_invalid_arguments() -> None:
     def program(adapter: Adapter) -> None:
         with pytest.raises(ArgumentError, match="map-style"):

@@ -33,7 +33,6 @@ from tests.support.lightnings import GroupEnvironment
 from tests.support.releases import needs_model_parallel
 
 
-
 @pytest.fixture(autouse=True)
 def wait_for_slow_ranks(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let every rank hear of a mismatch, however busy the machine is."""
@@ -316,7 +315,7 @@ def test_inputs_may_differ_while_gradients_are_only_accumulated() -> None:
     assert_chain_gradients(model, exchange.size)
 
 
-@pytest.mark.slow
+@pytest.mark.sample("ranks=2-True")
 @pytest.mark.parametrize("nested", [False, True])
 @pytest.mark.ranks(2)
 def test_inputs_may_differ_if_the_module_is_reduced_last_anyway(rank: int, nested: bool) -> None:

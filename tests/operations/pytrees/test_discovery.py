@@ -559,6 +559,10 @@ def description(**fields: object) -> bytes:
 
 BAD_DESCRIPTIONS = {
     "petabytes": (description(tensors=[["float32", [2**50], "cpu"]]), r"need 4\.194e\+06 GiB"),
+    "two tensors": (
+        description(structure=["list", ["tensor"] * 2], tensors=[["float32", [2**50], "cpu"]] * 2),
+        r"need 8\.389e\+06 GiB",
+    ),
     "overflow": (description(tensors=[["float32", [2**62, 4, 0], "cpu"]]), "impossible shape"),
     "negative size": (description(tensors=[["float32", [-1], "cpu"]]), "impossible shape"),
     "too many dims": (description(tensors=[["float32", [1] * 99, "cpu"]]), "impossible shape"),

@@ -45,7 +45,6 @@ ARCHITECTURES = ["qwen3_5_text", "mamba2", "gemma2", "gpt_oss", "gemma3"]
 BOTH_AXES: dict[str, Any] = {"size": (2, 2), "axis": (0, 1)}
 
 
-
 def documented_architectures() -> list[Any]:
     """Return the model types in the how-to's table, each with how its tokens are mixed."""
     pattern = r"^\| (ring|Ulysses|by heads|sharded tensors) \| ([\w, ]*) \|$"

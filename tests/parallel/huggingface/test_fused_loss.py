@@ -42,7 +42,9 @@ from tests.support.language_models import (
 from tests.support.lightnings import GroupEnvironment
 from tests.support.sharded import gather_debug_mode
 
-pytestmark = pytest.mark.filterwarnings("ignore::lightning.fabric.utilities.warnings.PossibleUserWarning")
+pytestmark = pytest.mark.filterwarnings(
+    "ignore::lightning.fabric.utilities.warnings.PossibleUserWarning"
+)
 
 BATCH = make_batch("padded")
 HEADS = {"linear": "llama", "scaled": "cohere"}  # Only the first can use linear_cross_entropy.

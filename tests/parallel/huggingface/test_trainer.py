@@ -52,11 +52,11 @@ tokenizers = pytest.importorskip("tokenizers")
 TRAINERS = {name: getattr(trl, f"{name}Trainer") for name in ("SFT", "DPO", "KTO", "Reward")}
 
 pytestmark = pytest.mark.filterwarnings(
-        "ignore:`return_outputs=True`:FutureWarning",  # TRL's way to call compute_metrics
-        "ignore:`label_smoothing_factor` is deprecated:FutureWarning",
-        "ignore:This DataLoader will create",  # more workers than cores
-        "ignore:Grad strides do not match bucket view strides",  # SegFormer, also in plain DDP
-    )
+    "ignore:`return_outputs=True`:FutureWarning",  # TRL's way to call compute_metrics
+    "ignore:`label_smoothing_factor` is deprecated:FutureWarning",
+    "ignore:This DataLoader will create",  # more workers than cores
+    "ignore:Grad strides do not match bucket view strides",  # SegFormer, also in plain DDP
+)
 
 Job = Callable[[Path], Any]  # Creates a Trainer, given its output directory.
 SMOLLM2 = "HuggingFaceTB/SmolLM2-135M-Instruct"
