@@ -16,7 +16,7 @@ VENV = Path(".venv-windows")
 PYTHON = VENV / "Scripts" / "python.exe"
 ON_CPUS = "not matrix and not accelerator and not hosts"
 NOT_CORE = ["tests/integration", "tests/parallel", "tests/accelerator", "tests/hosts"]
-WORKERS = ["-n", "logical", "--maxprocesses", "8", "--dist", "loadgroup"]
+PYTEST = ["-m", "pytest", "-n", "logical", "--maxprocesses", "8", "--dist", "loadgroup"]
 
 
 def run(*command: str | Path) -> None:
@@ -44,23 +44,20 @@ def demo() -> None:
     run(PYTHON, "-m", "examples.demo")
 
 
+def plan_tests(arguments: list[str]) -> tuple[str, list[str]]:
+    """Return the extra of pyproject.toml that the tests need, and the arguments of Python."""
+    # Tests that are named by a path or with -k run even if they are slow.
+    if any(argument.startswith("-k") or "tests" in argument for argument in arguments):
+        return "dev", [*PYTEST, "-m", ON_CPUS, *arguments]
+    ignored = [f"--ignore={folder}" for folder in NOT_CORE]
+    return "test", [*PYTEST, "-m", f"{ON_CPUS} and not slow", *ignored, *arguments]
+
+
 def test(arguments: list[str]) -> None:
-    if any(map(names_tests, arguments)):  # Those tests run, slow or not.
-        install("installed", "-e", ".[dev]")
-        (VENV / "demo").touch()  # That includes all that the demo and the fast tests need.
-        (VENV / "test").touch()
-        selection = ["-m", ON_CPUS]
-    else:
-        install("test", "-e", ".[test]")
-        selection = ["-m", f"{ON_CPUS} and not slow", *(f"--ignore={path}" for path in NOT_CORE)]
+    extra, command = plan_tests(arguments)
+    install(extra, "-e", f".[{extra}]")
     os.environ["OMP_NUM_THREADS"] = "1"
-    run(PYTHON, "-m", "pytest", *WORKERS, *selection, *arguments)
-
-
-def names_tests(argument: str) -> bool:
-    """Return whether an argument of pytest is ``-k`` or a path in ``tests``."""
-    path = Path(argument.partition("::")[0]).absolute()
-    return argument.startswith("-k") or path.is_relative_to(Path("tests").absolute())
+    run(PYTHON, *command)
 
 
 if __name__ == "__main__":

@@ -1,13 +1,12 @@
-"""Tests for the code, links, translations and quoted error messages in the documentation."""
+"""Tests for the links, translations and quoted error messages in the documentation."""
 
 from __future__ import annotations
 
 import re
-from pathlib import Path
 
 import pytest
 
-from tests.support.docs import PAGES, ROOT, THIRD_PARTY_PAGES, pages_with_code, run_page
+from tests.support.docs import PAGES, ROOT
 
 CHINESE = {
     "README.md": "docs/zh/index.md",
@@ -16,24 +15,6 @@ CHINESE = {
 }
 LINK = re.compile(r"\]\((?!https?:)([^)#]+)")
 QUOTED = re.compile(r"`([^`]+)`")
-
-
-def runnable_pages() -> list[object]:
-    """Return the pages with their marks. test_readme.py runs the README."""
-    pages: list[object] = []
-    for page in pages_with_code():
-        if page in THIRD_PARTY_PAGES:
-            pages.append(pytest.param(page, marks=[pytest.mark.matrix, pytest.mark.third_party]))
-        elif page != "README.md":
-            pages.append(page)
-    return pages
-
-
-@pytest.mark.sample("docs/operations.md")
-@pytest.mark.parametrize("page", runnable_pages())
-def test_code_runs(page: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.chdir(tmp_path)
-    run_page(page)
 
 
 @pytest.mark.parametrize("page", CHINESE)

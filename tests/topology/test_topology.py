@@ -330,6 +330,9 @@ SCHEDULE: Any = SCHEDULES[3]
 INVALID_CALLS: list[tuple[Callable[[], object], str]] = [
     *((lambda s=s: ring(s), "Ring: size must be an int >= 1, got") for s in (0, True, 2.0, "4")),
     (lambda: ring(4, periodic=1), "Ring: periodic must be True or False, got 1"),
+    (lambda: Graph.exponential(0), "Graph.exponential: size must be an int >= 1, got 0"),
+    (lambda: Graph.complete(0), "Graph.complete: size must be an int >= 1, got 0"),
+    (lambda: Mesh((2, 3)).axis_index("z", "roll"), "roll: axis must be one of"),
     (lambda: mesh((2, 0)), "Mesh: extent of axis 1 must be an int >= 1, got 0"),
     (lambda: mesh(()), "Mesh: shape must have at least one axis"),
     (lambda: mesh({2, 3}), "Mesh: shape must be a tuple or a list, got {2, 3}"),

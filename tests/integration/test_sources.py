@@ -1,0 +1,68 @@
+"""Rules for all modules of the library that the linters cannot express."""
+
+from __future__ import annotations
+
+import ast
+import subprocess
+import sys
+from collections import defaultdict
+from pathlib import Path
+
+from tests.support.docs import ROOT
+
+SOURCES = [*ROOT.glob("collectives/**/*.py"), *ROOT.glob("adapters/**/*.py")]
+
+
+def test_no_framework_is_imported() -> None:
+    program = """
+import sys, collectives.nn, collectives.parallel, collectives.testing
+import adapters.fabric, adapters.lightning, adapters.raw_ddp
+roots = {name.split(".")[0] for name in sys.modules}
+assert not roots & {"lightning", "lightning_fabric", "pytorch_lightning", "pytest"}, roots
+assert not roots & {"accelerate", "transformers", "trl"}, roots
+"""
+    subprocess.run([sys.executable, "-c", program], cwd=ROOT, check=True)
+
+
+def test_no_module_inspects_bytecode() -> None:
+    """Bytecode changes with every release of Python, so nothing may depend on it."""
+    offenders = [path for path in SOURCES if imported_modules(path) & {"dis", "opcode"}]
+    assert offenders == []
+
+
+def imported_modules(path: Path) -> set[str | None]:
+    """Return the modules that a file imports by their absolute names."""
+    modules: set[str | None] = set()
+    for node in ast.walk(ast.parse(path.read_text("utf-8"))):
+        if isinstance(node, ast.Import):
+            modules.update(alias.name for alias in node.names)
+        elif isinstance(node, ast.ImportFrom) and node.level == 0:
+            modules.add(node.module)
+    return modules
+
+
+def test_private_modules_have_docstrings_too() -> None:
+    """Ruff asks for docstrings only in modules whose path has no leading underscore."""
+    undocumented = []
+    for path in SOURCES:
+        tree = ast.parse(path.read_text("utf-8"))
+        if not ast.get_docstring(tree):
+            undocumented.append(str(path))
+        for node in tree.body:
+            if isinstance(node, ast.FunctionDef | ast.ClassDef):
+                is_exempt = node.name.startswith("_") or node.decorator_list  # Such as an overload.
+                if not is_exempt and not ast.get_docstring(node):
+                    undocumented.append(f"{path}:{node.lineno}")
+    assert undocumented == []
+
+
+def test_no_two_classes_share_a_name() -> None:
+    """A name in a traceback or a search then has one meaning. Leading underscores do not count."""
+    places = defaultdict(list)
+    for path in SOURCES:
+        for node in ast.walk(ast.parse(path.read_text("utf-8"))):
+            if isinstance(node, ast.ClassDef):
+                places[node.name.lstrip("_")].append(f"{path.relative_to(ROOT)}:{node.lineno}")
+    for name in ("RankLocalStrategy", "RankLocalMixin"):
+        places[name].pop()  # Like DDPStrategy, each exists for a Trainer and for Fabric.
+    assert {name: found for name, found in places.items() if len(found) > 1} == {}
