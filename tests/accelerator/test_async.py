@@ -18,19 +18,19 @@ from tests.support import accelerator, asynchronous, crossings, cuda_emulator
 from tests.support.asynchronous import NAMES, call, finish, join, make_cases, sample
 
 
-@pytest.mark.sample("ranks=2")
+@pytest.mark.slow
 @accelerator.ranks(1, 2, 3, 5)
 def test_equals_the_blocking_form() -> None:
     asynchronous.check_exchange(RawDDPAdapter())
 
 
-@pytest.mark.sample("ranks=2")
+@pytest.mark.slow
 @accelerator.ranks(1, 2, 3, 5)
 def test_functions_equal_their_blocking_forms(rank: int, world_size: int) -> None:
     asynchronous.check_functional(rank, world_size, accelerator.device())
 
 
-@pytest.mark.sample("ranks=3")
+@pytest.mark.slow
 @accelerator.ranks(1, 2, 3, 5)
 def test_equals_the_blocking_form_without_verification() -> None:
     asynchronous.check_exchange(RawDDPAdapter(), verify=False)
@@ -42,11 +42,13 @@ def test_axes_of_a_mesh() -> None:
     asynchronous.check_mesh(Exchange(Mesh((2, 2), periodic=(True, False)), RawDDPAdapter()))
 
 
+@pytest.mark.slow
 @accelerator.ranks(2)
 def test_training_with_wrappers_and_checkpoints() -> None:
     asynchronous.check_training(Exchange(Ring, RawDDPAdapter()))
 
 
+@pytest.mark.slow
 @pytest.mark.emulator
 @accelerator.ranks(3)
 def test_kernels_are_queued_between_the_call_and_its_wait(
@@ -103,7 +105,7 @@ def test_kernels_are_queued_between_the_call_and_its_wait(
             check(owner, name)
 
 
-@pytest.mark.sample("ranks=3")
+@pytest.mark.slow
 @accelerator.ranks(1, 2, 3)
 def test_wait_on_another_stream_without_a_host_sync(rank: int, world_size: int) -> None:
     device, adapter = accelerator.device(), RawDDPAdapter()
@@ -160,6 +162,7 @@ def test_start_and_wait_on_either_side() -> None:
         crossings.check(place)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("order", [1, 2])
 @pytest.mark.parametrize("side", ["start", "wait"])
 @accelerator.ranks(2, timeout=120)
@@ -167,6 +170,7 @@ def test_start_and_wait_on_two_streams(side: str, order: int) -> None:
     crossings.check_streams(side, order)
 
 
+@pytest.mark.slow
 @accelerator.ranks(2)
 def test_backward_frees_no_temporary_that_another_stream_reads(rank: int) -> None:
     device, side = accelerator.device(), torch.cuda.Stream()

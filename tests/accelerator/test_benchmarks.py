@@ -57,6 +57,7 @@ def find_excesses(jobs: Sequence[str]) -> list[str]:
     return excesses
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("job_directory")
 def test_operations_stay_within_their_limits() -> None:
     assert find_excesses(FAST_JOBS) == []
@@ -69,6 +70,7 @@ def test_large_jobs_stay_within_their_limits(job: str) -> None:
     assert find_excesses([job]) == []
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("job_directory")
 def test_footprints_of_torchs_own_calls() -> None:
     """These follow from the sizes of the tensors, so they check how the table is measured."""
@@ -83,6 +85,7 @@ def test_footprints_of_torchs_own_calls() -> None:
     }
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("job_directory")
 def test_new_sizes_in_each_step_take_at_most_twice_the_python_calls() -> None:
     rows = json.loads(run_command("python -m benchmarks.host all_to_all all_to_all_uneven"))

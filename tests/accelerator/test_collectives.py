@@ -91,6 +91,7 @@ def test_every_form_matches_the_cpu() -> None:
     check_cases(Exchange(Ring, RawDDPAdapter()))
 
 
+@pytest.mark.slow
 @accelerator.ranks(4, timeout=240)
 def test_every_form_matches_the_cpu_along_an_axis() -> None:
     check_cases(Exchange(Mesh((2, 2), axes=("y", "x")), RawDDPAdapter()), axis="x")
@@ -179,6 +180,7 @@ def test_unverified_maximum_is_one_call_in_either_grad_mode(rank: int) -> None:
     assert ring.all_reduce(x).tolist() == [3, 3]
 
 
+@pytest.mark.slow
 @accelerator.ranks(2, timeout=240)
 def test_one_rank_may_compile_a_maximum_or_ignore_it(rank: int) -> None:
     ring = Exchange(Ring, RawDDPAdapter())
@@ -213,6 +215,7 @@ def test_maximum_has_a_gradient_if_one_rank_wants_it(rank: int) -> None:
     assert not functional.all_reduce(x.detach(), "max").requires_grad
 
 
+@pytest.mark.slow
 @accelerator.ranks(2)
 def test_tangents_of_a_maximum_and_of_uneven_parts(rank: int) -> None:
     ring = Exchange(Ring, RawDDPAdapter())
@@ -249,6 +252,7 @@ def test_half_precision_sums_are_those_of_torch(rank: int, dtype: torch.dtype) -
     assert_close(ring.reduce_scatter(large, op="mean"), large[:100])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loss_type", [ClipLoss, SigLipLoss])
 @accelerator.ranks(5)
 def test_losses_sum_their_gradients_in_float32(rank: int, loss_type: type[ClipLoss]) -> None:

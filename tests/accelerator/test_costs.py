@@ -176,6 +176,7 @@ def test_collectives_cost_what_those_of_torch_cost(rank: int) -> None:
         compare(name, case)
 
 
+@pytest.mark.slow
 @accelerator.ranks(RANKS, timeout=240)
 def test_asynchronous_calls_on_the_output_of_a_layer_cost_the_same() -> None:
     layer = torch.nn.Linear(4, WIDTH, device=accelerator.device())
@@ -196,6 +197,7 @@ def test_asynchronous_calls_on_the_output_of_a_layer_cost_the_same() -> None:
     check("all_to_all", partial(torch_all_to_all, leaving=sizes, arriving=sizes))
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("layout", LAYOUTS)
 @accelerator.ranks(RANKS)
 def test_another_dim_costs_one_copy_of_the_result(rank: int, layout: str) -> None:
@@ -209,6 +211,7 @@ def test_another_dim_costs_one_copy_of_the_result(rank: int, layout: str) -> Non
     assert cost.kernels <= expected.kernels + 1  # Uneven parts are transposed before they leave.
 
 
+@pytest.mark.slow
 @accelerator.ranks(RANKS)
 def test_gradients_of_extremes_connect_no_peer() -> None:
     x = torch.ones(2048, WIDTH, device=accelerator.device(), requires_grad=True)
@@ -291,6 +294,7 @@ class Contrastive(lightning.LightningModule):
         return torch.optim.SGD(self.parameters(), lr=0.1)
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:::lightning")
 @accelerator.lightning_ddp
 @accelerator.ranks(8, timeout=240, group=False)

@@ -143,6 +143,7 @@ def test_simulated_ranks(seeds: range) -> None:
         assert program.completed_steps >= WARMUP_STEPS, (seed, caught.value)
 
 
+@pytest.mark.slow
 @accelerator.ranks(2, 4)
 def test_accelerator(world_size: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COLLECTIVES_STALL", "0.2")

@@ -50,6 +50,7 @@ SCRIPTS = [
 ]
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("page", PAGES)
 @accelerator.ranks(1, group=False, timeout=240)
 def test_inline_code(page: str, tmp_path: Path) -> None:
@@ -59,6 +60,7 @@ def test_inline_code(page: str, tmp_path: Path) -> None:
     run_page(page, commands=False)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("code", SCRIPTS)
 @accelerator.ranks(2, group=False)
@@ -109,6 +111,7 @@ def cuda_run(name: str, request: pytest.FixtureRequest, tmp_path: Path) -> Path:
     return tmp_path
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("name", RESULTS)
 @accelerator.ranks(2, group=False)

@@ -480,6 +480,7 @@ def test_different_collectives(rank: int) -> None:
     assert x.isnan().all()
 
 
+@pytest.mark.slow
 @reports(r"unmatched: ncclAllReduce\(2 x float32, op=0\) on rank 0")
 @accelerator.ranks(2)
 def test_collective_that_one_rank_skips(rank: int) -> None:
@@ -500,6 +501,7 @@ def test_abort_leaves_no_valid_result(rank: int) -> None:
         assert y.isnan().all()
 
 
+@pytest.mark.slow
 @accelerator.ranks(2)
 def test_send_blocks_until_it_is_received() -> None:
     connect()
@@ -508,6 +510,7 @@ def test_send_blocks_until_it_is_received() -> None:
     assert is_stuck(works[1].wait)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("eager", "call"),
     [
@@ -530,6 +533,7 @@ def test_setup_needs_the_other_ranks(rank: int, eager: bool, call: Callable[[], 
         assert is_stuck(call)
 
 
+@pytest.mark.slow
 @accelerator.ranks(2)
 def test_only_the_first_collective_of_each_kind_blocks_the_host(rank: int, tmp_path: Path) -> None:
     x = full(1)
@@ -763,6 +767,7 @@ with torch.cuda.stream(torch.cuda.Stream()):
 """
 
 
+@pytest.mark.slow
 def test_race_fails_a_command_that_succeeds() -> None:
     command = [sys.executable, "-m", "tests.support.cuda_emulator", "python", "-c", RACE]
     result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
@@ -770,6 +775,7 @@ def test_race_fails_a_command_that_succeeds() -> None:
     assert "emulator: race on device 0" in result.stderr
 
 
+@pytest.mark.slow
 def test_reports_and_skips_fail_a_test(pytester: pytest.Pytester) -> None:
     pytester.makepyfile(f"""
         import pytest

@@ -46,6 +46,7 @@ def check_default_group_works() -> None:
     assert total.item() == dist.get_world_size()
 
 
+@pytest.mark.slow
 @accelerator.ranks(3)
 def test_cycle_through_a_stream_of_a_rank_that_is_not_connected(
     rank: int, monkeypatch: pytest.MonkeyPatch
@@ -131,6 +132,7 @@ def test_peer_exception_is_reported_with_its_cause(rank: int, size: int) -> None
     check_default_group_works()
 
 
+@pytest.mark.slow
 @accelerator.ranks(2)
 def test_second_exchange_can_have_a_longer_timeout(rank: int) -> None:
     make_warmed_up_ring(timeout=3)
@@ -213,6 +215,7 @@ CONNECTING_CALLS: dict[str, Callable[..., Tensor]] = {
 }
 
 
+@pytest.mark.sample(1)
 @pytest.mark.reports("unmatched")
 @pytest.mark.parametrize("fate", ["dies", "freezes"])
 @pytest.mark.parametrize("function", CONNECTING_CALLS)
@@ -244,6 +247,7 @@ def test_peer_stops_before_nccl_has_connected(
     assert time.monotonic() - start < 15
 
 
+@pytest.mark.slow
 @accelerator.ranks(3)
 def test_peer_may_finish_while_nccl_still_connects_to_another(
     rank: int, monkeypatch: pytest.MonkeyPatch
@@ -264,6 +268,7 @@ def test_peer_may_finish_while_nccl_still_connects_to_another(
     assert y.tolist() == [rank] * 2
 
 
+@pytest.mark.slow
 @accelerator.ranks(2)
 def test_ctrl_c_interrupts_backward(rank: int) -> None:
     """Backward waits in the device's autograd thread, where Python runs no signal handlers."""
@@ -292,6 +297,7 @@ def test_error_in_backward_names_the_forward_call_site(rank: int) -> None:
             ring.join(y.sum()).backward()
 
 
+@pytest.mark.slow
 @accelerator.ranks(2)
 def test_double_backward_is_independent_of_autograd_sequence_numbers(rank: int) -> None:
     """The main thread and the device thread number their autograd nodes independently.

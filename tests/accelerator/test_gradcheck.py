@@ -28,6 +28,7 @@ def contrastive_loss(model: nn.Module, x: Tensor, *, drops_gradients: bool) -> T
     return nn.functional.cross_entropy(queries @ keys.T, labels)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("drops_gradients", [False, True])
 @accelerator.ranks(1, group=False, timeout=240)
 def test_a_noisy_step_for_a_gpu_gets_a_verdict(drops_gradients: bool) -> None:
@@ -38,6 +39,7 @@ def test_a_noisy_step_for_a_gpu_gets_a_verdict(drops_gradients: bool) -> None:
         gradcheck(build, batch, partial(contrastive_loss, drops_gradients=drops_gradients))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("drops_gradients", [False, True])
 @accelerator.ranks(1, group=False, timeout=240)
 def test_a_step_may_keep_tensors_and_a_generator_on_the_gpu(drops_gradients: bool) -> None:

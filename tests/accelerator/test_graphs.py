@@ -77,6 +77,7 @@ def forward_and_backward(ring: Exchange, forward: Forward, values: Tensor) -> tu
 # ---- Replays of operations, layers and losses ----------------------------------------------------
 
 
+@pytest.mark.sample("ranks=3")
 @accelerator.ranks(1, 2, 3, 5)
 def test_replays_of_operations_match_single_process(rank: int, world_size: int) -> None:
     ring = Exchange(Ring, RawDDPAdapter(), verify=False)
@@ -91,6 +92,7 @@ def test_replays_of_operations_match_single_process(rank: int, world_size: int) 
         assert_close(results, (outputs[rank], gradients[rank]), check_device=False, msg=name)
 
 
+@pytest.mark.slow
 @accelerator.ranks(2)
 def test_replays_of_layers_match_eager_steps(rank: int, world_size: int) -> None:
     ring = Exchange(Ring, RawDDPAdapter(), verify=False)
@@ -155,6 +157,7 @@ def test_inductor_keeps_verified_exchanges_out_of_its_graphs(
 # ---- What a replay would skip --------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @accelerator.ranks(1, 2)
 def test_verified_exchanges_are_refused(rank: int, world_size: int) -> None:
     """A refused call posts nothing, so it does not matter that only one rank makes it."""
@@ -261,6 +264,7 @@ def training_step(model: nn.Module, images: Tensor) -> tuple[Tensor, Tensor]:
     return full_tensor(output.detach()), flat_gradients(model)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("create", "mesh"), [(ResNet, (4,)), (partial(UNet, 2), (2, 2))])
 @accelerator.ranks(4, timeout=240)
 def test_replays_train_a_cnn_like_one_process(
@@ -288,6 +292,7 @@ def test_replays_train_a_cnn_like_one_process(
     assert_close(model.state_dict(), original.state_dict(), check_device=False)
 
 
+@pytest.mark.slow
 @accelerator.ranks(2)
 def test_steps_leave_no_tensor_to_the_garbage_collector(rank: int, world_size: int) -> None:
     """The collector may run in a thread that is not capturing, where torch must not free it."""
@@ -308,6 +313,7 @@ def test_steps_leave_no_tensor_to_the_garbage_collector(rank: int, world_size: i
     assert [y.shape for y in gc.garbage if type(y) is Tensor and y.is_cuda] == []
 
 
+@pytest.mark.slow
 @accelerator.ranks(2, timeout=240)
 def test_replays_include_ddp_and_the_optimizer() -> None:
     exchange = Exchange(Ring, RawDDPAdapter(), verify=False)

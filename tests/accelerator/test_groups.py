@@ -186,6 +186,7 @@ def set_timeout(seconds: float) -> None:
     group.set_timeout(timedelta(seconds=seconds))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("longer", ["group", "exchange", "plain torch"])
 @accelerator.ranks(3)
 def test_pause_within_a_longer_timeout_fails_no_rank(rank: int, longer: str) -> None:
@@ -260,6 +261,7 @@ def test_private_groups_inherit_the_options_of_their_parent(is_split: bool) -> N
     dist.destroy_process_group(group)
 
 
+@pytest.mark.slow
 @pytest.mark.reports("unmatched")
 @pytest.mark.parametrize("is_plain_torch", [False, True])
 @pytest.mark.parametrize("subgroup", [False, True])

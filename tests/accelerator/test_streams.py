@@ -26,6 +26,7 @@ def delay_stream() -> None:
     torch.cuda._sleep(50_000_000)
 
 
+@pytest.mark.slow
 @accelerator.ranks(max(1, accelerator.count_gpus()))
 def test_exchange_waits_for_the_current_stream_on_all_gpus(rank: int, world_size: int) -> None:
     ring = Exchange(Ring, RawDDPAdapter())
@@ -52,6 +53,7 @@ def overwrite_free_memory(like: Tensor) -> None:
     _ = [torch.full_like(like, -1) for _ in range(8)]
 
 
+@pytest.mark.sample(2)
 @pytest.mark.filterwarnings("ignore:.*NCCL is faster")
 @pytest.mark.parametrize("backend", ["nccl", "gloo"])
 @accelerator.ranks(1, 2, 3, 5, group=False)
@@ -92,6 +94,7 @@ def test_every_stream_that_calls_wait_is_ordered(rank: int, world_size: int) -> 
     assert_close(found, [torch.full_like(x, (rank - 1) % world_size)] * 3)
 
 
+@pytest.mark.sample("ranks=3")
 @accelerator.ranks(1, 2, 3, 5)
 def test_backward_of_a_wait_on_another_stream(rank: int, world_size: int) -> None:
     """Autograd runs each node on its forward stream, so the gradients also change streams."""
@@ -112,6 +115,7 @@ def test_backward_of_a_wait_on_another_stream(rank: int, world_size: int) -> Non
 # ---- Memory --------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @accelerator.ranks(1, 3)
 def test_steps_leave_no_memory_behind(rank: int, world_size: int) -> None:
     """Memory must be freed by reference counting, because a GPU cannot wait for the collector."""

@@ -58,6 +58,7 @@ def check(model: demo.TwoTowers) -> None:
     assert_close(model.cpu().state_dict(), expected.state_dict(), rtol=0, atol=1e-9)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("train", [train_lightning, train_fabric, train_torchrun])
 @accelerator.ranks(2, 3, group=False)
 def test_demo_matches_single_process(
@@ -79,6 +80,7 @@ class ModuleWithOwnGroup(demo.Module):
         assert (self.exchange.rank, self.exchange.size) == (self.global_rank // 2, 2)
 
 
+@pytest.mark.slow
 @accelerator.ranks(4, group=False)
 def test_group_created_in_setup(world_size: int, monkeypatch: pytest.MonkeyPatch) -> None:
     shorten_demo(monkeypatch)

@@ -87,6 +87,7 @@ def test_gradients_match_one_process(rank: int, world_size: int) -> None:
     check_runtimes(rank, world_size, accelerator="cpu", plugins=[GroupEnvironment()])
 
 
+@pytest.mark.slow
 @accelerator.ranks(2, group=False)
 def test_gradients_match_one_process_on_an_accelerator(rank: int, world_size: int) -> None:
     check_runtimes(rank, world_size, accelerator="gpu")

@@ -53,12 +53,14 @@ ROWS = {
 }
 
 
+@pytest.mark.sample(1)
 @runtimes(*ROWS)
 @accelerator.ranks(3)
 def test_ddp(runtime: str, feature: str) -> None:
     check(runtime, ROWS[feature])
 
 
+@pytest.mark.slow
 @runtimes("CUDA: FSDP1 with auto_wrap_policy")
 @accelerator.ranks(2, 3)
 def test_fsdp1(runtime: str) -> None:
@@ -90,6 +92,7 @@ def check_fsdp2(runtime: str, recipe: Recipe, monkeypatch: pytest.MonkeyPatch) -
         check(runtime, recipe, wrap=shard_layers)
 
 
+@pytest.mark.sample(1)
 @runtimes("CUDA: FSDP2")
 @accelerator.ranks(2)
 def test_fsdp2(runtime: str, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -97,6 +100,7 @@ def test_fsdp2(runtime: str, monkeypatch: pytest.MonkeyPatch) -> None:
         check_fsdp2(runtime, replace(CUDA, kind=kind), monkeypatch)
 
 
+@pytest.mark.slow
 @pytest.mark.emulator
 @runtimes("CUDA: ddp and FSDP2 with one NCCL kernel at a time")
 @accelerator.ranks(3)
@@ -152,6 +156,7 @@ class Question(pl.LightningModule):
         return torch.optim.SGD(self.parameters(), lr=0.5)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.cell("CUDA: ddp on 4 devices, with a group created in setup()", "lightning")
 @pytest.mark.filterwarnings("ignore:::lightning")
 @pytest.mark.parametrize("exchange_function", [with_exchange, with_compat])

@@ -337,6 +337,7 @@ def test_fabric(precision: Any, tolerance: float) -> None:
     assert relative_error(flat_gradients(model), expected_gradients(dense=True)) < tolerance
 
 
+@pytest.mark.slow
 @accelerator.ranks(2, 3)
 def test_ddp_on_accelerator_matches_without_host_syncs() -> None:
     exchange, device = Exchange(Ring, RawDDPAdapter()), accelerator.device()
@@ -354,6 +355,7 @@ def test_ddp_on_accelerator_matches_without_host_syncs() -> None:
         assert relative_error(flat_gradients(model).cpu(), expected_gradients(dense)) < 1e-10
 
 
+@pytest.mark.slow
 @accelerator.ranks(2, 3, 4)
 def test_user_code_on_accelerator_matches_without_host_syncs(world_size: int) -> None:
     mesh = Mesh((2, 2) if world_size == 4 else (world_size, 1))
@@ -383,6 +385,7 @@ def test_user_code_on_accelerator_matches_without_host_syncs(world_size: int) ->
         torch.testing.assert_close(actual, differentiate(full))
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     "layer",
     [

@@ -181,6 +181,7 @@ def test_generation_and_other_models_are_not_affected(name: str) -> None:
     simulate(2, program)
 
 
+@pytest.mark.slow
 @accelerator.ranks(3)
 @pytest.mark.parametrize("name", ARCHITECTURES)
 @refuses_gathers

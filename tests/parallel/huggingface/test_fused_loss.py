@@ -612,6 +612,7 @@ def test_fabric(world_size: int) -> None:
     check_trained(model)
 
 
+@pytest.mark.slow
 @accelerator.ranks(2)
 def test_no_further_synchronization_on_an_accelerator() -> None:
     exchange, device = Exchange(Ring, RawDDPAdapter()), accelerator.device()

@@ -482,6 +482,7 @@ def test_a_converted_model_can_be_copied_and_given_to_another_trainer(
             assert second.evaluate()["eval_loss"] == expected
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*all_gather_into_tensor. is deprecated")  # in accelerate
 @pytest.mark.parametrize("job", ["plain", "dpo", "fsdp2"])
 @accelerator.ranks(2, group=False, timeout=240)

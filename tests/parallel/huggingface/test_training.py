@@ -208,6 +208,7 @@ def test_fsdp2_must_reduce_over_the_context_axis() -> None:
         train_sharded(grid["data"], layers=False)
 
 
+@pytest.mark.slow
 @accelerator.lightning_ddp
 @accelerator.ranks(2, group=False)
 def test_trainer_on_an_accelerator(world_size: int) -> None:
@@ -216,6 +217,7 @@ def test_trainer_on_an_accelerator(world_size: int) -> None:
     check_trained(module.model)
 
 
+@pytest.mark.slow
 @pytest.mark.emulator
 @pytest.mark.parametrize("wrapper", ["ddp", "fsdp2"])
 @accelerator.ranks(3, 4)
@@ -234,6 +236,7 @@ def test_one_nccl_kernel_at_a_time(wrapper: str, monkeypatch: pytest.MonkeyPatch
     check_trained(model)
 
 
+@pytest.mark.slow
 @accelerator.ranks(3)
 def test_a_step_synchronizes_with_the_host_only_before_the_first_layer() -> None:
     exchange, device = Exchange(topology, RawDDPAdapter()), accelerator.device()

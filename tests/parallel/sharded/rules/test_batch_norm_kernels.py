@@ -78,6 +78,7 @@ def check(norm: nn.Module, full: Tensor, split: Split, order: int = 1) -> None:
     torch.testing.assert_close(step(norm, full, split, order), expected, rtol=1e-9, atol=1e-9)
 
 
+@pytest.mark.slow
 @accelerator.ranks(1, 2, 3, 4, 5)
 def test_results_and_derivatives(world_size: int) -> None:
     warnings.simplefilter("error", KernelWarning)
@@ -92,6 +93,7 @@ def test_results_and_derivatives(world_size: int) -> None:
     check(make_norm().double(), image.transpose(2, 3), split)
 
 
+@pytest.mark.slow
 @accelerator.ranks(2)
 def test_half_precision_is_as_accurate_as_torch() -> None:
     warnings.simplefilter("error", KernelWarning)
@@ -143,6 +145,7 @@ def test_arguments_that_the_kernels_would_misread() -> None:
         make_norm().double()(split(image[:, :3]))
 
 
+@pytest.mark.slow
 @accelerator.ranks(2)
 def test_faulty_kernel_on_one_rank_is_replaced(rank: int) -> None:
     split = make_split(2)

@@ -238,6 +238,7 @@ def test_backward_inside_a_compiled_function() -> None:
     torch.testing.assert_close(actual.grad, expected.grad)
 
 
+@pytest.mark.slow
 @accelerator.ranks(2)
 def test_gradient_penalty_on_an_accelerator_needs_one_thread() -> None:
     """The ranks create different numbers of nodes, and the loss has two independent terms."""
