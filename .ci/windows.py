@@ -15,7 +15,13 @@ from pathlib import Path
 VENV = Path(".venv-windows")
 PYTHON = VENV / "Scripts" / "python.exe"
 ON_CPUS = "not matrix and not accelerator and not hosts"
-NOT_CORE = ["tests/integration", "tests/parallel", "tests/accelerator", "tests/hosts"]
+NOT_CORE = [
+    "tests/integration",
+    "tests/parallel",
+    "tests/faults/test_faults.py",
+    "tests/accelerator",
+    "tests/hosts",
+]
 PYTEST = ["-m", "pytest", "-n", "logical", "--maxprocesses", "8", "--dist", "loadgroup"]
 
 
@@ -49,7 +55,7 @@ def plan_tests(arguments: list[str]) -> tuple[str, list[str]]:
     # Tests that are named by a path or with -k run even if they are slow.
     if any(argument.startswith("-k") or "tests" in argument for argument in arguments):
         return "dev", [*PYTEST, "-m", ON_CPUS, *arguments]
-    ignored = [f"--ignore={folder}" for folder in NOT_CORE]
+    ignored = [f"--ignore={path}" for path in NOT_CORE]
     return "test", [*PYTEST, "-m", f"{ON_CPUS} and not slow", *ignored, *arguments]
 
 

@@ -78,7 +78,7 @@ def test_subgroups_use_global_ranks(rank: int) -> None:
     assert compat.neighbour_exchange(peer, peer, torch.tensor(rank), group=group).item() == peer
     sides = torch.tensor(10 * rank), torch.tensor(10 * rank + 1)
     from_right, from_left = compat.neighbour_exchange_bidir(peer, peer, *sides, group=group)
-    assert (from_right, from_left) == (10 * peer, 10 * peer + 1)
+    assert (from_right.item(), from_left.item()) == (10 * peer, 10 * peer + 1)
     with pytest.raises(ArgumentError, match="global rank of a group member"):
         compat.neighbour_exchange_bidir(peer, (rank + 1) % 4, *sides, group=group)
     with pytest.raises(ArgumentError, match=rf"global rank of a group member \({rank % 2}, "):

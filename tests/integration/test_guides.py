@@ -8,6 +8,13 @@ import pytest
 
 from tests.support.docs import THIRD_PARTY_PAGES, pages_with_code, run_page
 
+# Each of these starts several jobs.
+SLOW_PAGES = [
+    "docs/howto/gradcheck.md",
+    "docs/howto/lightning.md",
+    "docs/howto/ranks_that_differ.md",
+]
+
 
 def runnable_pages() -> list[object]:
     """Return the pages with their marks. test_readme.py runs the README."""
@@ -15,6 +22,8 @@ def runnable_pages() -> list[object]:
     for page in pages_with_code():
         if page in THIRD_PARTY_PAGES:
             pages.append(pytest.param(page, marks=[pytest.mark.matrix, pytest.mark.third_party]))
+        elif page in SLOW_PAGES:
+            pages.append(pytest.param(page, marks=pytest.mark.slow))
         elif page != "README.md":
             pages.append(page)
     return pages

@@ -52,8 +52,8 @@ def test_sampler_takes_the_options_of_torchs_sampler(options: dict[str, Any]) ->
         exchange = Exchange(Mesh((3, 2), axes=("y", "x")), adapter)
         return list(distributed_sampler(dataset, exchange, replicate="x", **options))
 
-    expected = [list(DistributedSampler(dataset, 3, rank // 2, **options)) for rank in range(6)]
-    assert simulate(6, program) == expected
+    for rank, indices in enumerate(simulate(6, program)):
+        assert indices == list(DistributedSampler(dataset, 3, rank // 2, **options))
 
 
 def test_sampler_rejects_invalid_arguments() -> None:
@@ -73,6 +73,7 @@ def make_trainer(world_size: int, **options: Any) -> Trainer:
     )
 
 
+@pytest.mark.sample("ranks=4")
 @pytest.mark.ranks(2, 3, 4)
 def test_sampler_rejects_a_subgroup_and_its_remedies_work(rank: int, world_size: int) -> None:
     replicas = 3 if world_size == 3 else 2
