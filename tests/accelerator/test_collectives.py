@@ -86,12 +86,12 @@ def check_cases(exchange: Exchange, axis: str | None = None) -> None:
         assert_close(found, expected, rtol=1e-12, atol=1e-9, msg=partial("{}: {}".format, name))
 
 
+@pytest.mark.slow
 @accelerator.ranks(3, timeout=240)
 def test_every_form_matches_the_cpu() -> None:
     check_cases(Exchange(Ring, RawDDPAdapter()))
 
 
-@pytest.mark.slow
 @accelerator.ranks(4, timeout=240)
 def test_every_form_matches_the_cpu_along_an_axis() -> None:
     check_cases(Exchange(Mesh((2, 2), axes=("y", "x")), RawDDPAdapter()), axis="x")

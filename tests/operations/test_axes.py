@@ -7,6 +7,8 @@ from its rank, so no two of these numbers can be confused. ``test_laws.py`` test
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
+from itertools import product
 from typing import Any
 
 import pytest
@@ -23,9 +25,10 @@ AXIS = "ring"  # The only axis of a Ring has this name too.
 Call = Callable[[Exchange, Tensor], Any]
 
 
-def attention(exchange: Exchange, x: Tensor) -> Tensor:
+def attention(exchange: Exchange, x: Tensor, shapes: str) -> Tensor:
     x = x[None, None]
-    return ring_attention(x, x.cos(), x.sin(), exchange, is_causal=True, axis=AXIS)
+    options: Any = {"is_causal": True, "zigzag": True, "shapes": shapes}
+    return ring_attention(x, x.cos(), x.sin(), exchange, axis=AXIS, **options)
 
 
 def gather(exchange: Exchange, x: Tensor) -> Tensor:
@@ -46,7 +49,8 @@ CALLS: dict[str, Call] = {
     "broadcast": lambda e, x: e.broadcast(x, 1, axis=AXIS),
     "scatter": lambda e, x: e.scatter(x, 1, axis=AXIS),
     "gather": gather,
-    "ring_attention": attention,
+    "ring_attention": partial(attention, shapes="discover"),
+    "ring_attention of equal shards": partial(attention, shapes="same"),
     "scan_states": lambda e, x: x + scan_states(x.sin(), x, e, axis=AXIS),
     "ClipLoss": lambda e, x: ClipLoss(e, axis=AXIS)(x, x.sin(), 2.0),
     "SigLipLoss": lambda e, x: SigLipLoss(e, axis=AXIS)(x, x.sin(), 2.0, -1.0),
@@ -67,11 +71,16 @@ def run(call: Call, topology: Topology, seeds: Sequence[int]) -> list[tuple[Tens
     return simulate(topology.size, program)
 
 
-@pytest.mark.parametrize("name", CALLS)
-def test_an_axis_acts_as_a_ring(name: str) -> None:
-    mesh = Mesh((3, 2), axes=(AXIS, "other"), periodic=True)
+WITH_OPEN_ENDS = ["shift", "exchange", "ring_pass", "halo_exchange", "halo_reduce"]
+
+
+@pytest.mark.parametrize(
+    ("name", "periodic"), [*product(CALLS, [True]), *product(WITH_OPEN_ENDS, [False])]
+)
+def test_an_axis_acts_as_a_ring(name: str, periodic: bool) -> None:
+    mesh = Mesh((3, 2), axes=(AXIS, "other"), periodic=periodic)
     on_mesh = run(CALLS[name], mesh, range(6))
     for ranks in ([0, 2, 4], [1, 3, 5]):
-        on_ring = run(CALLS[name], Ring(3), ranks)
+        on_ring = run(CALLS[name], Ring(3, periodic=periodic), ranks)
         along_axis = [on_mesh[rank] for rank in ranks]
         torch.testing.assert_close(along_axis, on_ring, atol=1e-12, rtol=1e-12)
