@@ -22,7 +22,7 @@ NOT_CORE = [
     "tests/accelerator",
     "tests/hosts",
 ]
-PYTEST = ["-m", "pytest", "-n", "logical", "--maxprocesses", "8", "--dist", "loadgroup"]
+PYTEST = ["-m", "pytest", "-n", "logical", "--maxprocesses", "4", "--dist", "loadgroup"]
 
 
 def run(*command: str | Path) -> None:
@@ -53,7 +53,8 @@ def demo() -> None:
 def plan_tests(arguments: list[str]) -> tuple[str, list[str]]:
     """Return the extra of pyproject.toml that the tests need, and the arguments of Python."""
     # Tests that are named by a path or with -k run even if they are slow.
-    if any(argument.startswith("-k") or "tests" in argument for argument in arguments):
+    prefixes = ("-k", "tests", "./tests", ".\\tests", str(Path("tests").absolute()))
+    if any(argument.startswith(prefixes) for argument in arguments):
         return "dev", [*PYTEST, "-m", ON_CPUS, *arguments]
     ignored = [f"--ignore={path}" for path in NOT_CORE]
     return "test", [*PYTEST, "-m", f"{ON_CPUS} and not slow", *ignored, *arguments]
@@ -62,6 +63,9 @@ def plan_tests(arguments: list[str]) -> tuple[str, list[str]]:
 def test(arguments: list[str]) -> None:
     extra, command = plan_tests(arguments)
     install(extra, "-e", f".[{extra}]")
+    if extra == "dev":  # That includes all that the demo and the fast tests need.
+        (VENV / "demo").touch()
+        (VENV / "test").touch()
     os.environ["OMP_NUM_THREADS"] = "1"
     run(PYTHON, *command)
 

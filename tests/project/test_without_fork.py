@@ -37,6 +37,8 @@ class Process:
     def __init__(self, script: Path, **variables: str) -> None:
         self._log = script.with_suffix(f".{variables.get('RANK', '0')}.log")
         environment = {**os.environ, "PYTHONPATH": str(ROOT), "OMP_NUM_THREADS": "1", **variables}
+        if sys.platform == "darwin":  # The name of a Mac often does not resolve.
+            environment.setdefault("GLOO_SOCKET_IFNAME", "lo0")
         with self._log.open("wb") as log:
             self._process = subprocess.Popen(
                 [sys.executable, script], cwd=script.parent, env=environment, stdout=log, stderr=log
@@ -84,7 +86,7 @@ def start_two_ranks(start: Start, code: str) -> list[Process]:
 
 
 def slow_on_linux(test: Callable[[Start], None]) -> Callable[[Start], None]:
-    """On Linux, forked ranks test the same behavior in less time."""
+    """On Linux, the gate checks the same in ``tests/faults`` and ``tests/integration``."""
     return pytest.mark.slow(test) if sys.platform == "linux" else test
 
 

@@ -109,6 +109,7 @@ def test_store_cannot_test_a_guess_about_memory(reads: list[int]) -> None:
     assert not store.check(["connect/0"])
 
 
+@pytest.mark.sample("another process")  # Only root can run the other case.
 @pytest.mark.parametrize("owner", ["another process", "another user"])
 def test_socket_of_someone_else_is_told_nothing(owner: str, reads: list[int]) -> None:
     if owner == "another user" and os.geteuid() != 0:
