@@ -258,6 +258,11 @@ def test_schedule_steps_are_doubly_stochastic(schedule: Schedule) -> None:
         assert schedule[step + schedule.period] == schedule[step]
 
 
+def test_mixing_matrix_of_a_schedule_applies_the_first_step_first() -> None:
+    schedule = Schedule.cycle([Graph(3, [(0, 1)]), Graph(3, [(1, 2)])])
+    assert schedule.mixing_matrix()[2].tolist() == [0.25, 0.25, 0.5]  # Rank 0 reaches rank 2.
+
+
 @pytest.mark.parametrize("size", [1, 2, 3, 5, 8])
 def test_one_peer_exponential_sends_one_message_per_rank_and_step(size: int) -> None:
     schedule = Schedule.one_peer_exponential(size)
