@@ -52,8 +52,8 @@ def demo() -> None:
 
 def plan_tests(arguments: list[str]) -> tuple[str, list[str]]:
     """Return the extra of pyproject.toml that the tests need, and the arguments of Python."""
-    # Tests that are named by a path or with -k run even if they are slow.
-    prefixes = ("-k", "tests", "./tests", ".\\tests", str(Path("tests").absolute()))
+    # Tests that are named by a path, with -k or with --lf run even if they are slow.
+    prefixes = ("-k", "--lf", "tests", "./tests", ".\\tests", str(Path("tests").absolute()))
     if any(argument.startswith(prefixes) for argument in arguments):
         return "dev", [*PYTEST, "-m", ON_CPUS, *arguments]
     ignored = [f"--ignore={path}" for path in NOT_CORE]
