@@ -10,7 +10,7 @@ import socket
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from typing import TYPE_CHECKING
 
 import pytest
@@ -219,8 +219,10 @@ def test_foreign_process_cannot_pose_as_a_rank(size: int, monkeypatch: pytest.Mo
     monkeypatch.setattr(same_host._Connector, "listen", listen_and_intrude)
     with intruder:
         run(size, program)
-        with pytest.raises(ConnectionResetError):
-            intruder.recv(100)
+        # The ranks read the greeting of their own user, but reset the connection of another user.
+        is_other_user = os.geteuid() == 0
+        with pytest.raises(ConnectionResetError) if is_other_user else nullcontext():
+            assert intruder.recv(100) == b""
 
 
 def test_environment_variable_disables_same_host_transport(monkeypatch: pytest.MonkeyPatch) -> None:
