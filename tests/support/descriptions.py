@@ -14,7 +14,6 @@ def long_label(text: str) -> Label:
         name=text,
         topology=text,
         phase="backward of backward",
-        grad="no grad",
         device="cuda",
         sent=tensors,
         expected=tensors,

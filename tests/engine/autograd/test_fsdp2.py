@@ -165,7 +165,7 @@ def test_one_of_two_calls_of_a_module(rank: int) -> None:
     exchange = Exchange(Ring, RawDDPAdapter())
     layer = nn.Linear(3, 3)
     fully_shard(layer, mesh=world_mesh())
-    received = exchange.shift(data(rank))
+    received = exchange.shift(data(rank).requires_grad_())
     hidden = layer(received if rank == 1 else data(rank)).tanh()
     with raises_for("FSDPLinear", with_grad="1", without_grad="0"):
         exchange.join(layer(hidden).sum()).backward()
@@ -198,7 +198,7 @@ def test_lightning_needs_no_join(rank: int) -> None:
             self.net = sharded_net()
 
         def training_step(self, batch: Tensor) -> Any:
-            received = self.exchange.shift(batch)
+            received = self.exchange.shift(batch.clone().requires_grad_())
             return self.net(received if rank == 1 else batch)
 
         def configure_optimizers(self) -> torch.optim.Optimizer:
@@ -259,7 +259,7 @@ def test_a_rank_that_is_late_finds_the_mismatch(rank: int, monkeypatch: pytest.M
     layer = nn.Linear(3, 3)
     fully_shard(layer, mesh=world_mesh())
     other_group = dist.new_group()
-    received = exchange.shift(data(rank))
+    received = exchange.shift(data(rank).requires_grad_())
     output = layer(received if rank == 1 else data(rank)).sum()
     loss = exchange.join(output)
     if rank == 0:
@@ -294,6 +294,8 @@ def test_frozen_layers_and_checkpoints_that_change_between_steps(
             forward = partial(checkpoint, model.second.forward, use_reentrant=reentrant)
             model.second.forward = forward
         for frozen, data_requires_grad in [(False, False), (False, True), (True, False)] * 2:
+            if frozen and reentrant:
+                continue  # As in one process, torch warns that no input of `second` requires grad.
             reference = Net()
             for net in (model, reference):
                 net.zero_grad()
