@@ -7,6 +7,7 @@ output only if none is missing. Everything else is refused.
 
 from __future__ import annotations
 
+import inspect
 import operator
 import zlib
 from collections.abc import Iterable, Sequence
@@ -47,8 +48,11 @@ def find_indices(
     scheduled = None if count_batches is None else count_batches(loader)
 
     if distributed is not None and distributed.shuffle and scheduled is None:
+        # Fabric's wrapper sets a new epoch for each pass, so only the first pass would be accepted.
+        inner = inspect.unwrap(loader)
+        is_from_fabric = unwrap_lightning_data(inner) is not inner
         # A Trainer starts the workers of its training loader before set_epoch, even for epoch 0.
-        may_be_reshuffled = distributed.epoch != 0 or count_batches is not None
+        may_be_reshuffled = distributed.epoch != 0 or count_batches is not None or is_from_fabric
         if may_be_reshuffled:
             problem = "the sampler shuffles, and its epoch may have changed since the pass began"
             raise SampleError(problem, f"{PASS_IDS}; or, for evaluation, use shuffle=False")

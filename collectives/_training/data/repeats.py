@@ -1,0 +1,66 @@
+"""Tells whether a row repeats the first row of its id, so that dropping the row loses nothing.
+
+A sample that is evaluated twice is usually in batches of different sizes, whose kernels round
+differently. Floating-point numbers are therefore compared with a tolerance.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from ..._utils.precision import upcast
+from .columns import Column
+
+_TOLERANCES = {
+    torch.bfloat16: 1.6e-2,
+    torch.float16: 2e-3,
+    torch.float32: 1e-4,
+    torch.complex64: 1e-4,
+    torch.float64: 1e-12,
+    torch.complex128: 1e-12,
+}
+
+
+def match_rows(rows: Column, others: Any) -> list[bool]:
+    """Return whether each row equals the same row of ``others``, up to rounding. NaNs are equal."""
+    if isinstance(rows, list):
+        return list(map(_match_item, rows, others))
+    if rows.numel() == 0:
+        return [True] * len(rows)
+    # A GPU may have no room for the temporaries.
+    x, y = (upcast(part.cpu()).reshape(len(rows), -1) for part in (rows, others))
+    matches = x == y
+    if rows.dtype in _TOLERANCES:
+        sizes = y.abs().nan_to_num(posinf=0)
+        # An element near zero has the rounding error of its larger neighbors. The limit keeps a
+        # huge element, such as a masked logit, from hiding the differences in the rest of its row.
+        sizes += sizes.amax(1, keepdim=True).clamp(max=1)
+        matches |= (x - y).abs() <= _TOLERANCES[rows.dtype] * sizes
+        matches |= x.isnan() & y.isnan()
+    return matches.all(1).tolist()
+
+
+def _match_item(x: Any, y: Any) -> bool:
+    """Compare an item of this rank's list with an item that has been gathered."""
+    match x, y:
+        case np.generic(), _:
+            return _match_item(x.item(), y)
+        case dict(), dict():
+            return x.keys() == y.keys() and all(_match_item(x[key], y[key]) for key in x)
+        case list() | tuple(), list() | tuple():
+            return len(x) == len(y) and all(map(_match_item, x, y))
+        case np.ndarray(), np.ndarray():
+            return _match_item(torch.from_numpy(x.copy()), torch.from_numpy(y))
+        case Tensor(), Tensor():
+            return x.shape == y.shape and x.dtype == y.dtype and all(match_rows(x[None], y[None]))
+        case float(), float() if x != y:
+            # The item() of a float32 tensor is only that precise, but a timestamp needs all digits.
+            pair = torch.tensor([x, y], dtype=torch.float64, device="cpu")
+            if pair.float().tolist() == [x, y]:
+                pair = pair.float()
+            return _match_item(*pair)
+    return type(x) is type(y) and x == y
