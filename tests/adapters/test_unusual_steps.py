@@ -1,0 +1,378 @@
+"""Tests for Trainer steps with a constant loss, a late backward pass or an early end."""
+
+from __future__ import annotations
+
+import os
+import sys
+import weakref
+from collections.abc import Callable, Iterator
+from functools import partial
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import pytest
+import torch
+from lightning.pytorch import LightningModule
+from lightning.pytorch.callbacks import LambdaCallback
+from lightning.pytorch.strategies import DDPStrategy
+from torch import Tensor, nn
+from torch.utils.checkpoint import checkpoint
+
+from adapters.lightning import LightningAdapter
+from collectives import Exchange, Mesh, Ring
+from collectives._network import heartbeat
+from collectives._training.parts import ddp
+from tests.support import accelerator
+from tests.support.docs import ROOT, blocks
+from tests.support.lightnings import make_runtime
+from tests.support.parts import assert_same, batches, linear, loader
+
+pytestmark = pytest.mark.filterwarnings("ignore:::lightning")
+
+make_trainer: Callable[..., Any] = partial(make_runtime, "Trainer", max_epochs=1)
+
+
+def sgd(module: nn.Module) -> torch.optim.Optimizer:
+    """Return an optimizer that moves the weights if a gradient is zero instead of ``None``."""
+    return torch.optim.SGD(module.parameters(), lr=0.1, momentum=0.5, weight_decay=0.1)
+
+
+class Encoder(nn.Module):
+    """Returns a loss that ignores the received tensor on rank 0."""
+
+    def __init__(self, exchange: Exchange) -> None:
+        super().__init__()
+        self.layer = linear(0)
+        self.exchange = exchange
+
+    def forward(self, x: Tensor) -> Tensor:
+        y = torch.tanh(self.layer(x))
+        received = self.exchange.shift(y)
+        return (y * received if self.exchange.rank else y).mean()
+
+
+class Model(LightningModule):
+    def __init__(self) -> None:
+        super().__init__()
+        self.exchange = Exchange(Ring, LightningAdapter(self), timeout=20)
+        self.encoder = Encoder(self.exchange)
+
+    def training_step(self, x: Tensor) -> Any:
+        return self.encoder(x)
+
+    def compute_loss(self, x: Tensor) -> Any:
+        return self.encoder(x)
+
+    def compute_losses(self, x: Tensor) -> tuple[Tensor, Tensor]:
+        loss = self.encoder(x)
+        return 2 * loss, 3 * loss
+
+    def configure_optimizers(self) -> Any:
+        return sgd(self)
+
+
+def make_model(*, manual: bool = False, **members: Any) -> Any:
+    model = type("Model", (Model,), members)()
+    model.automatic_optimization = not manual
+    return model
+
+
+def mean_loss(layer: nn.Module, index: int) -> Tensor:
+    """Compute the mean of the losses of two ranks' encoders in one process."""
+    first, second = (torch.tanh(layer(batches(rank)[index])) for rank in range(2))
+    return (first + first * second).mean() / 2
+
+
+def assert_gradients(model: Any, factors: list[int]) -> None:
+    """Compare with one process, in which the loss of each batch has the given factor."""
+    layer = linear(0)
+    for index, factor in enumerate(factors):
+        (factor * mean_loss(layer, index)).backward()
+    assert_same([x.grad for x in model.parameters()], [x.grad for x in layer.parameters()])
+
+
+# ---- a constant loss -----------------------------------------------------------------------------
+
+CONSTANT_CASES = [
+    "all_gather",
+    "shift",
+    "head",
+    "joined",
+    "checkpoint",
+    "accumulation",
+    "find_unused_parameters",
+    "gradient_as_bucket_view",
+]
+
+
+def check_constant_loss(case: str, rank: int, size: int, **options: Any) -> None:
+    accumulate = 2 if case == "accumulation" else 1
+    everyone = range(size)
+    # These ranks return a constant. With a shift, rank 0 is the only idle rank of batch 6.
+    skipping = [everyone, [], everyone, everyone, [], everyone, [0, 1], [0], everyone, []]
+    if case == "head":  # A rank that gets gradients for only the encoder would raise.
+        skipping[6:8] = [[], []]
+
+    def make_head() -> nn.Module:
+        return linear(1) if case == "head" else nn.Identity()
+
+    def forward(self: Any, x: Tensor) -> Any:
+        send = self.exchange.all_gather if case == "all_gather" else self.exchange.shift
+        return send(self.encoder.layer(x))
+
+    def training_step(self: Any, x: Tensor, batch_idx: int) -> Any:
+        y = checkpoint(self, x, use_reentrant=False) if case == "checkpoint" else self(x)
+        loss = self.head(y).square().mean()
+        if rank in skipping[batch_idx]:
+            loss = torch.zeros((), requires_grad=True)
+        return self.exchange.join(loss) if case == "joined" else loss
+
+    model = make_model(forward=forward, training_step=training_step)
+    model.head = make_head()
+    strategy = DDPStrategy(
+        find_unused_parameters=case == "find_unused_parameters",
+        gradient_as_bucket_view=case == "gradient_as_bucket_view",
+    )
+    xs = [batches(other)[0] for other in everyone]
+    trainer = make_trainer(strategy=strategy, accumulate_grad_batches=accumulate, **options)
+    trainer.fit(model, torch.stack([xs[rank]] * len(skipping)))
+
+    expected = nn.Sequential(linear(0), make_head())
+    optimizer = sgd(expected)
+    for index, skipped in enumerate(skipping):
+        for other in set(everyone) - set(skipped):
+            x = torch.cat(xs) if case == "all_gather" else xs[other - 1]
+            (expected(x).square().mean() / size / accumulate).backward()
+        if (index + 1) % accumulate == 0:
+            optimizer.step()
+            optimizer.zero_grad()
+    assert_same(list(model.parameters()), list(expected.parameters()))
+
+
+@pytest.mark.sample("ranks=3-joined", "ranks=2-head")
+@pytest.mark.ranks(2, 3, timeout=100)
+@pytest.mark.parametrize("case", CONSTANT_CASES)
+def test_constant_loss_after_an_exchange(case: str, rank: int, world_size: int) -> None:
+    check_constant_loss(case, rank, world_size)
+
+
+@pytest.mark.slow
+@accelerator.ranks(3)
+@pytest.mark.filterwarnings("ignore::UserWarning")
+def test_constant_loss_on_an_accelerator(rank: int) -> None:
+    for case in ("all_gather", "shift", "head"):
+        check_constant_loss(case, rank, 3, accelerator="gpu")
+
+
+@pytest.mark.sample("ranks=2-shift")
+@pytest.mark.ranks(2, timeout=100)
+@pytest.mark.parametrize("operation", ["shift", "broadcast"])
+def test_ranks_that_only_send_or_only_receive_are_not_idle(operation: str, rank: int) -> None:
+    """An idle rank asks the store, and synchronizes with its device."""
+
+    def training_step(self: Any, x: Tensor) -> Any:
+        y = self.encoder.layer(x)
+        received = line.shift(y) if operation == "shift" else line.broadcast(y, 0)
+        return received.sum() if rank else torch.zeros((), requires_grad=True)
+
+    model = make_model(training_step=training_step)
+    line = Exchange(Mesh((2,), periodic=False), LightningAdapter(model))
+    with mock.patch.object(ddp, "counters", side_effect=AssertionError):
+        make_trainer().fit(model, loader(rank))
+
+
+# ---- the end of a batch or a run -----------------------------------------------------------------
+
+
+@pytest.mark.ranks(2, timeout=60)
+def test_backward_at_the_end_of_the_batch_is_joined(rank: int) -> None:
+    def training_step(self: Any, x: Tensor) -> None:
+        self.loss = self.encoder(x)
+
+    def backward(self: Any, *_: object) -> None:
+        self.manual_backward(self.loss)
+
+    model = make_model(manual=True, training_step=training_step, on_train_batch_end=backward)
+    make_trainer().fit(model, loader(rank))
+    assert_gradients(model, [1, 1, 1, 1])
+
+
+@pytest.mark.ranks(2, timeout=60)
+def test_skipped_batch_is_freed_although_an_earlier_callback_exchanges(rank: int) -> None:
+    """A validation follows batch 2, and the epoch ends with batch 3."""
+    skipped: list[weakref.ref[Tensor]] = []
+
+    def check_freed(*_: object) -> None:
+        assert all(reference() is None for reference in skipped)
+
+    def compute_loss(_trainer: Any, module: Any, x: Tensor, _index: int) -> None:
+        module.loss = module.encoder(x)
+
+    def training_step(self: Any, x: Tensor, batch_idx: int) -> None:
+        check_freed()
+        if batch_idx == 1:
+            self.manual_backward(self.loss)
+            assert_gradients(self, [0, 1])
+        else:
+            saved = x.clone()
+            skipped.append(weakref.ref(saved))
+            self.encoder(saved)
+
+    checks = ("on_validation_start", "validation_step", "on_train_epoch_end")
+    hooks = dict.fromkeys(checks, check_freed)
+    model = make_model(manual=True, training_step=training_step, **hooks)
+    callback = LambdaCallback(on_train_batch_start=compute_loss)
+    make_trainer(callbacks=callback, val_check_interval=3).fit(model, loader(rank), loader(rank))
+    assert len(skipped) == 3
+
+
+@pytest.mark.sample("ranks=2")
+@pytest.mark.ranks(2, 3, timeout=60)
+def test_rank_that_exits_delivers_its_last_sum(rank: int, world_size: int) -> None:
+    def on_train_batch_end(self: Any, *_: object) -> None:
+        pending = self.exchange.all_reduce(torch.ones(1_000_000), async_op=True)
+        if rank == 0:
+            assert pending.wait().eq(world_size).all()
+        sys.exit(0)
+
+    with pytest.raises(SystemExit):
+        make_trainer().fit(make_model(on_train_batch_end=on_train_batch_end), loader(rank))
+
+
+@pytest.mark.ranks(2, timeout=60)
+def test_uneven_validation_streams_may_end_inside_a_step(rank: int) -> None:
+    class Stream:
+        def __iter__(self) -> Iterator[int]:
+            return iter(range(3 + rank))
+
+    def validation_step(_self: Any, dataloader_iter: Any) -> None:
+        next(dataloader_iter)
+
+    def count_ranks(self: Any) -> None:
+        assert self.exchange.all_reduce(1) == 2
+
+    model = make_model(validation_step=validation_step, on_validation_epoch_end=count_ranks)
+    make_trainer(max_epochs=2).fit(model, loader(rank), Stream())
+    expected = Model()
+    make_trainer(max_epochs=2).fit(expected, loader(rank))
+    assert_same(model.state_dict(), expected.state_dict())
+
+
+# ---- losses that the adapter cannot join ---------------------------------------------------------
+
+
+class FineTuner(LightningModule):
+    def __init__(self, path: Path, *, has_adapter: bool) -> None:
+        super().__init__()
+        self.encoder = Model.load_from_checkpoint(path).encoder
+        if has_adapter:
+            self.adapter = LightningAdapter(self)
+
+    training_step = Model.training_step
+    configure_optimizers = Model.configure_optimizers
+
+
+def save_untrained(folder: Path) -> Path:
+    trainer = make_trainer()
+    trainer.strategy.connect(Model())
+    trainer.save_checkpoint(folder / "model.ckpt")
+    return folder / "model.ckpt"
+
+
+def share_exchange(self: Any, x: Tensor) -> None:
+    first, second = self.compute_losses(x)
+    self.manual_backward(first, retain_graph=True)
+    self.manual_backward(second)
+
+
+def keep_loss(self: Any, x: Tensor, batch_idx: int) -> None:
+    if batch_idx % 2 == 0:
+        self.kept = self.compute_loss(x)
+    else:
+        self.manual_backward(self.kept)
+
+
+def step_of_guide(containing: str) -> Any:
+    (code,) = [code for _, code in blocks("docs/howto/lightning.md") if containing in code]
+    namespace: dict[str, Any] = {"torch": torch}
+    exec(code, namespace)
+    return namespace["training_step"]
+
+
+ADVICE = {
+    "fine-tuning": "the outermost LightningModule has a LightningAdapter(self)",
+    "shared exchange": "zero = exchange.join(torch.zeros(()))",
+    "kept loss": "Join a loss that is kept for a later batch where you compute it",
+}
+
+
+@pytest.mark.slow
+@pytest.mark.ranks(2, timeout=60)
+@pytest.mark.parametrize("case", ADVICE)
+def test_waiting_rank_names_the_missing_join(
+    case: str, rank: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Rank 0 waits in DDP until rank 1, which waits for a gradient, warns and exits."""
+
+    def save_and_exit(text: str, *arguments: object) -> None:
+        if rank == 1 and "backward" in text % arguments:
+            (tmp_path / "warning").write_text(text % arguments)
+            os._exit(0)
+
+    monkeypatch.setattr(heartbeat, "_WARN_AFTER", 2.0)
+    monkeypatch.setattr(heartbeat._log, "warning", save_and_exit)
+    if case == "fine-tuning":
+        model = FineTuner(save_untrained(tmp_path), has_adapter=False)
+    else:
+        model = make_model(
+            manual=True, training_step=keep_loss if case == "kept loss" else share_exchange
+        )
+    with pytest.raises(RuntimeError):
+        make_trainer().fit(model, loader(rank))
+    assert ADVICE[case] in (tmp_path / "warning").read_text()
+
+
+@pytest.mark.slow
+@pytest.mark.ranks(2, timeout=60)
+def test_outer_module_with_an_adapter_joins_the_loss(rank: int, tmp_path: Path) -> None:
+    model = FineTuner(save_untrained(tmp_path), has_adapter=True)
+    make_trainer().fit(model, loader(rank))
+    expected = linear(0)
+    optimizer = sgd(expected)
+    for index in range(4):
+        optimizer.zero_grad()
+        mean_loss(expected, index).backward()
+        optimizer.step()
+    assert_same(list(model.parameters()), list(expected.parameters()))
+
+
+@pytest.mark.slow
+@pytest.mark.ranks(2, timeout=60)
+@pytest.mark.parametrize("strategy", ["ddp", "ddp_find_unused_parameters_true"])
+def test_advice_for_several_backward_passes_is_exact(strategy: str, rank: int) -> None:
+    def check(data: Any, factors: list[int], **members: Any) -> None:
+        model = make_model(manual=True, **members)
+        make_trainer(strategy=strategy).fit(model, data)
+        assert_gradients(model, factors)
+
+    def joined_loss(self: Any, x: Tensor) -> Any:
+        return self.exchange.join(self.encoder(x))
+
+    pairs = torch.stack(batches(rank)).unflatten(0, (2, 2))
+    check(pairs, [1, 1, 1, 1], training_step=step_of_guide("self.compute_loss("))
+    check(loader(rank), [5, 5, 5, 5], training_step=step_of_guide("retain_graph"))
+    check(loader(rank), [1, 0, 1, 0], training_step=keep_loss, compute_loss=joined_loss)
+
+
+@pytest.mark.slow
+@pytest.mark.ranks(2, timeout=60)
+def test_guide_quotes_the_error_of_two_forward_passes_without_a_join(rank: int) -> None:
+    def training_step(self: Any, x: Tensor) -> None:
+        for loss in [self.encoder(x), self.encoder(x)]:
+            self.manual_backward(loss)
+
+    message = "has already run and freed" if rank else "backward through the graph a second time"
+    with pytest.raises(RuntimeError, match=message):
+        make_trainer().fit(make_model(manual=True, training_step=training_step), loader(rank))
+    assert message in (ROOT / "docs/howto/lightning.md").read_text("utf-8")
