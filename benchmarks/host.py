@@ -2,6 +2,7 @@
 
 This runs under the CUDA emulator, with one process for each rank and with real values. Nothing in
 the library is replaced. For the plain collectives, it also counts memory, traffic and connections.
+Only the last table, which has too many ranks for that, uses the simulator and a stand-in for NCCL.
 The following command prints the counts of some jobs as JSON::
 
     python -m tests.support.cuda_emulator python -m benchmarks.host ring clip all_gather
@@ -25,10 +26,12 @@ import torch.distributed as dist
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring
 from collectives.parallel import to_local
+from collectives.testing import SimulatedAdapter, simulate
 from tests.support import cuda_emulator
+from tests.support.simulated_nccl import sent_envelopes, use_simulated_nccl
 
 from .harness import GPU_VARIABLE, MIB, NotMeasuredError, check_agreement, format_table, launch
-from .host_collectives import COLLECTIVES, INPUT_BYTES, RANKS
+from .host_collectives import COLLECTIVES, INPUT_BYTES, RANKS, SIMULATED_RANKS, simulated_all_to_all
 from .host_jobs import JOBS, Step
 
 T = TypeVar("T")
@@ -77,14 +80,23 @@ class Footprints(NamedTuple):
     by_hand: Footprint
 
 
-Costs = TypeVar("Costs", Counts, Footprint)
+class SimulatedCounts(NamedTuple):
+    """What the host of a simulated rank does in a step."""
+
+    envelopes: int
+    peers: int
+    python_calls: int
+
+
+Costs = TypeVar("Costs", Counts, Footprint, SimulatedCounts)
 
 
 class CallCounter:
     """A function for ``sys.setprofile`` that counts the calls of Python functions.
 
-    It leaves out the emulator's kernels, which a GPU would not need. It also leaves out the loop
-    that polls for an envelope, whose number of iterations depends on when the peer arrives.
+    It leaves out the emulator's kernels and the simulator's transports, which a GPU would not need.
+    It also leaves out the loop that polls for an envelope, whose number of iterations depends on
+    when the peer arrives.
     """
 
     def __init__(self) -> None:
@@ -98,8 +110,9 @@ class CallCounter:
                 self._skipped_frame = None
         elif event == "call":
             is_emulated_kernel = "cuda_emulator" in frame.f_code.co_filename
+            is_simulator = frame.f_code.co_filename.endswith(("_world.py", "simulated_nccl.py"))
             is_wait = frame.f_code.co_name == "receive_envelope"
-            if is_emulated_kernel or is_wait:
+            if is_emulated_kernel or is_simulator or is_wait:
                 self._skipped_frame = frame
             else:
                 self.calls += 1
@@ -290,6 +303,39 @@ def format_footprints(rows: Mapping[str, Footprints]) -> str:
     return format_table(["ours / torch", *header], lines)
 
 
+# ---- Many simulated ranks ------------------------------------------------------------------------
+
+
+def count_on_simulated_rank(adapter: SimulatedAdapter, has_cat_sizes: bool) -> SimulatedCounts:
+    """Count the second step of an ``all_to_all`` that has new sizes in each step."""
+    exchange = Exchange(Ring, adapter)
+    use_simulated_nccl(exchange)
+    first, second = (simulated_all_to_all(exchange, n, has_cat_sizes=has_cat_sizes) for n in (0, 1))
+    first()
+    envelopes_before = sent_envelopes(exchange)
+    counter = CallCounter()
+
+    sys.setprofile(counter)
+    second()
+    sys.setprofile(None)
+
+    envelopes = sent_envelopes(exchange) - envelopes_before
+    return SimulatedCounts(envelopes.total(), peers=len(envelopes), python_calls=counter.calls)
+
+
+def simulated_table() -> str:
+    """Run the simulations, and return a table with the highest counts of any rank."""
+    lines = []
+    for title, has_cat_sizes in [("`sizes=` and `cat_sizes=`", True), ("only `sizes=`", False)]:
+        for world_size in SIMULATED_RANKS:
+            gc.disable()  # A collection would run the finalizers of other ranks.
+            counts = highest(simulate(world_size, count_on_simulated_rank, has_cat_sizes))
+            gc.enable()
+            lines.append([title, str(world_size), *(f"{value:,}" for value in counts)])
+    header = ["simulated ranks", "envelopes", "peers on the host", "Python calls"]
+    return format_table(["`all_to_all` with", *header], lines)
+
+
 # ---- The report ----------------------------------------------------------------------------------
 
 FOOTPRINT_LEGEND = f"""\
@@ -299,13 +345,21 @@ passes, in multiples of that input. The last two columns show the peers that NCC
 messages, and the memory of all its connections, which is outside of torch's allocator. **The bytes
 moved and NCCL's memory are modeled,** with ring algorithms and the buffers of one node of H100s."""
 
+SIMULATED_LEGEND = """\
+The last table counts what one rank does in both passes of an `all_to_all` with new sizes in each
+step, as in a mixture of experts. **These ranks are simulated in one process, with a stand-in for
+NCCL.** They send the same envelopes as on GPUs. The Python calls leave out the transports and
+torch's call of NCCL, so they are lower than in the table above."""
+
 
 def report() -> str:
     """Run all jobs and collectives, and return their tables."""
     counts = format_counts(count_jobs(list(JOBS)))
     footprints = format_footprints({name: measure_collective(name) for name in COLLECTIVES})
     source = f"Counted on emulated A100s with torch {torch.__version__}."
-    return f"{counts}\n\n{FOOTPRINT_LEGEND}\n\n{footprints}\n\n{source}"
+    simulated = simulated_table()  # This comes last, because a fork must precede all threads.
+    sections = [counts, FOOTPRINT_LEGEND, footprints, source, SIMULATED_LEGEND, simulated]
+    return "\n\n".join(sections)
 
 
 def main() -> None:

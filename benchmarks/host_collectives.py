@@ -11,12 +11,13 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.distributed import ProcessGroup
 
-from collectives import functional
+from collectives import Exchange, functional
 
 from .harness import device
 from .host_jobs import Step, Steps
 
 RANKS = 8
+SIMULATED_RANKS = (8, 64, 256)
 ROWS = 128
 COLUMNS = 1024
 DTYPE = torch.bfloat16
@@ -162,13 +163,31 @@ def _all_to_all(group: ProcessGroup, _step: int) -> Steps:
     return _both_passes(functional.all_to_all, forward=trade, backward=trade)
 
 
+def _random_routes(rank: int, world_size: int, step: int) -> tuple[list[int], list[int]]:
+    """Return how many rows go to each rank and come from each, if their destinations are random."""
+    generator = torch.Generator().manual_seed(step)
+    destinations = torch.randint(world_size, (world_size, ROWS), generator=generator)
+    sent = destinations[rank].bincount(minlength=world_size)
+    received = (destinations == rank).sum(1)
+    return sent.tolist(), received.tolist()
+
+
+def simulated_all_to_all(exchange: Exchange, step: int, *, has_cat_sizes: bool) -> Step:
+    """Return both passes of an ``all_to_all`` with new sizes, for a simulated rank."""
+    sent, received = _random_routes(exchange.rank, exchange.size, step)
+    cat_sizes = received if has_cat_sizes else None
+    x = torch.ones(ROWS, requires_grad=True)
+
+    def run() -> Sequence[Tensor]:
+        output = functional.all_to_all(x, sizes=sent, cat_sizes=cat_sizes)
+        return torch.autograd.grad(output.sum(), x)
+
+    return run
+
+
 def _all_to_all_with_new_sizes(group: ProcessGroup, step: int) -> Steps:
     """Send each row to a random rank. Only torch's call is told how many rows will arrive."""
-    generator = torch.Generator().manual_seed(step)
-    destinations = torch.randint(RANKS, (RANKS, ROWS), generator=generator)
-    counts = torch.nn.functional.one_hot(destinations, RANKS).sum(1)  # (sender, receiver)
-    sent = counts[group.rank()].tolist()
-    received = counts[:, group.rank()].tolist()
+    sent, received = _random_routes(group.rank(), RANKS, step)
     return _both_passes(
         partial(functional.all_to_all, sizes=sent),
         forward=partial(_trade, group, sent, received),
