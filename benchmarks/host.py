@@ -309,7 +309,7 @@ def format_footprints(rows: Mapping[str, Footprints]) -> str:
 def count_on_simulated_rank(adapter: SimulatedAdapter, has_cat_sizes: bool) -> SimulatedCounts:
     """Count the second step of an ``all_to_all`` that has new sizes in each step."""
     exchange = Exchange(Ring, adapter)
-    use_simulated_nccl(exchange)
+    use_simulated_nccl(exchange, moves_data=False)
     first, second = (simulated_all_to_all(exchange, n, has_cat_sizes=has_cat_sizes) for n in (0, 1))
     first()
     envelopes_before = sent_envelopes(exchange)
@@ -348,8 +348,8 @@ moved and NCCL's memory are modeled,** with ring algorithms and the buffers of o
 SIMULATED_LEGEND = """\
 The last table counts what one rank does in both passes of an `all_to_all` with new sizes in each
 step, as in a mixture of experts. **These ranks are simulated in one process, with a stand-in for
-NCCL.** They send the same envelopes as on GPUs. The Python calls leave out the transports and
-torch's call of NCCL, so they are lower than in the table above."""
+NCCL** that moves no data. They send the same envelopes as on GPUs. The Python calls leave out the
+transports and torch's call of NCCL, so they are lower than in the table above."""
 
 
 def report() -> str:

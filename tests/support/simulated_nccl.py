@@ -19,13 +19,16 @@ from collectives._protocol.plan import Plan
 from collectives._protocol.transport import Message, Transport, Work
 
 
-def use_simulated_nccl(exchange: Exchange) -> None:
-    """Make this simulated rank treat CPU tensors as if NCCL carried them."""
+def use_simulated_nccl(exchange: Exchange, *, moves_data: bool = True) -> None:
+    """Make this simulated rank treat CPU tensors as if NCCL carried them.
+
+    With ``moves_data=False``, the results stay uninitialized, which is much faster on many ranks.
+    """
     connection: Any = exchange._endpoint.communicator.connection
     connection.has_device_backend = True
     connection.connect_device = lambda post, *_: post()
     transport = connection.host_transport
-    transport.post_collective = partial(_all_to_all, transport)
+    transport.post_collective = partial(_all_to_all, transport) if moves_data else lambda *_: []
 
 
 def sent_envelopes(exchange: Exchange) -> Counter[int]:
