@@ -19,6 +19,7 @@ from collections.abc import Callable, Mapping, Sequence
 from importlib import import_module
 from types import FrameType
 from typing import NamedTuple, TypeVar
+from unittest import mock
 
 import torch
 import torch.distributed as dist
@@ -323,6 +324,8 @@ def count_on_simulated_rank(adapter: SimulatedAdapter, has_cat_sizes: bool) -> S
     return SimulatedCounts(envelopes.total(), peers=len(envelopes), python_calls=counter.calls)
 
 
+# The limit holds for a whole process, so simulated ranks would evict each other's calls.
+@mock.patch("collectives._engine.endpoint._MAX_CACHED_TRANSFERS", sys.maxsize)
 def simulated_table() -> str:
     """Run the simulations, and return a table with the highest counts of any rank."""
     lines = []

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from collections.abc import Sequence
 from itertools import permutations
 
 import pytest
@@ -137,7 +138,7 @@ def test_mistakes_in_several_tensors_do_not_cancel() -> None:
 
 @pytest.mark.parametrize("on_nccl", [False, True])
 def test_remedies_for_wrong_cat_sizes(on_nccl: bool) -> None:
-    def program(adapter: SimulatedAdapter, cat_sizes: list[list[int] | None]) -> list[int]:
+    def program(adapter: SimulatedAdapter, cat_sizes: Sequence[list[int] | None]) -> list[int]:
         ring = ring_on_nccl(adapter) if on_nccl else Exchange(Ring, adapter)
         x = torch.arange(3) + 10 * ring.rank
         return ring.all_to_all(x, sizes=[1, 2], cat_sizes=cat_sizes[ring.rank]).tolist()
