@@ -110,6 +110,22 @@ def test_rank_that_uses_only_the_labels_is_told_to_join() -> None:
     assert simulate(2, program, True) == [4, None]
 
 
+@pytest.mark.parametrize("waits", [False, True])
+def test_frozen_stage_joins_the_loss_of_each_microbatch(waits: bool) -> None:
+    def program(adapter: Adapter) -> Tensor | None:
+        ring = Exchange(Ring, adapter)
+        w = torch.ones((), requires_grad=ring.rank == 1)
+        start = partial(ring.permute, torch.ones(()), [(0, 1)], async_op=True)
+        early = [start(), start()] if waits else []
+        for _ in range(2):
+            pending = early.pop(0) if waits else start()
+            ring.all_reduce(torch.ones(()), async_op=True).wait()
+            ring.join(w * pending.wait() if waits or ring.rank else w).backward()
+        return w.grad
+
+    assert simulate(2, program) == [None, 2]
+
+
 def test_frozen_sender_may_run_under_no_grad() -> None:
     def program(adapter: Adapter, frozen: int) -> Tensor | None:
         line = Exchange(Ring(2, periodic=False), adapter)

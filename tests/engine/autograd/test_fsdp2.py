@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import gc
+import warnings
 from collections.abc import Callable, Iterable
 from functools import partial
 from threading import Event
@@ -272,6 +273,32 @@ def test_a_rank_that_is_late_finds_the_mismatch(rank: int, monkeypatch: pytest.M
         expected = ExchangeMismatch
     with pytest.raises(expected, match="FSDP2 module FSDPLinear"):
         loss.backward()
+
+
+@pytest.mark.parametrize("frozen", [{0}, {1, 2}], ids=str)
+@pytest.mark.ranks(3)
+def test_ranks_that_send_a_constant_are_warned_in_any_step(rank: int, frozen: set[int]) -> None:
+    line = Exchange(Ring(3, periodic=False), RawDDPAdapter())
+    model = sharded_net()
+
+    def between(hidden: Tensor, *, remedy: bool = True) -> Tensor:
+        sent = torch.zeros_like(hidden).requires_grad_(remedy) if rank in frozen else hidden
+        received, _labels = line.shift((sent, data(rank)))
+        return received
+
+    model.first.requires_grad_(False)  # Only some ranks use this layer.
+    x = data(rank).requires_grad_()
+    for _ in range(fsdp._COMPARED_PASSES):
+        model.zero_grad()
+        line.join(model(data(rank), lambda _: between(x))).backward()
+    reference = Net()
+    inputs = [data(source) * (source >= 0 and source not in frozen) for source in range(-1, 2)]
+    assert_averages(model, reference, [reference(x, lambda _, y=y: y) for y in inputs])
+
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        between(x, remedy=False)
+    assert ["FSDP2 hangs or mixes" in str(w.message) for w in caught] == [True] * (rank == 1)
 
 
 # ---- correct programs ----------------------------------------------------------------------------
