@@ -193,7 +193,7 @@ def test_compiled_neighbors_meet_eager_ones(rank: int, compiled: set[int]) -> No
     ],
 )
 def test_functions_accept_frozen_inputs_on_some_ranks(shift: Callable[[Tensor], Tensor]) -> None:
-    def program(adapter: Adapter, trained: list[bool]) -> Tensor | None:
+    def program(adapter: Adapter, trained: tuple[bool, ...]) -> Tensor | None:
         rank = adapter.context().rank
         x = torch.ones(1, requires_grad=trained[rank])
         (shift(x) * torch.tensor(1.0 + rank, requires_grad=True)).backward()
