@@ -2,7 +2,7 @@
 
 1. The core and ``parallel`` use private PyTorch API only in their ``torch_internals.py``.
 2. Tests import neither other test modules nor benchmarks, and benchmarks import no tests,
-   except for the test hosts and the CUDA emulator.
+   except for the test hosts, the CUDA emulator and the simulated NCCL.
 3. Only ``collectives/_utils/reporting.py`` formats the ``(rank 0 of 2)`` of a message.
 4. Adapters use no private member of the library's objects.
 5. ``parallel`` imports private modules of the core only in ``_core.py`` and ``hf_trainer.py``.
@@ -21,7 +21,7 @@ PARALLEL = Path("collectives/parallel")
 TORCH_INTERNALS = Path("collectives/_utils/torch_internals.py")
 PARALLEL_TORCH_INTERNALS = PARALLEL / "torch_internals.py"
 REPORTING = Path("collectives/_utils/reporting.py")
-EMULATORS = (["tests", "support", "hosts"], ["tests", "support", "cuda_emulator"])
+EMULATORS = [["tests", "support", name] for name in ("hosts", "cuda_emulator", "simulated_nccl")]
 # These files connect parallel to the core, whose private names they may use.
 BRIDGES = (PARALLEL / "_core.py", PARALLEL / "hf_trainer.py")
 # The rank in an f-string whose replacement fields are written as {}.
