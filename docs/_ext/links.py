@@ -43,8 +43,8 @@ SHARED_NAMES = {"all_gather", "all_reduce", "all_to_all", "reduce_scatter"}
 MODULES_WITHOUT_BARE_NAMES = ("collectives.compat.", "collectives.functional.")
 # This page quotes other libraries, which also have a ClipLoss or a neighbor_allreduce.
 PAGES_WITHOUT_BARE_NAMES = {"alternatives"}
-# On this page, a call such as gather(tree, destination) is always ours.
-PAGE_OF_OPERATIONS = "operations"
+# On these pages, a call such as gather(tree, destination) is always ours.
+PAGES_OF_OPERATIONS = {"operations", "reference/operations"}
 
 
 def find_entry(code: str, entries: Collection[str], page: str) -> str | None:
@@ -76,7 +76,7 @@ def find_entry(code: str, entries: Collection[str], page: str) -> str | None:
 def _is_unmistakable(name: str, page: str, *, is_call: bool) -> bool:
     if page in PAGES_WITHOUT_BARE_NAMES:
         return False
-    if page == PAGE_OF_OPERATIONS and is_call:
+    if page in PAGES_OF_OPERATIONS and is_call:
         return True
     is_plain_word = name.islower() and "_" not in name
     if is_plain_word:

@@ -8,10 +8,11 @@ import pytest
 
 from tests.support.docs import THIRD_PARTY_PAGES, pages_with_code, run_page
 
-# Each of these starts several jobs.
+# Each of these starts several jobs, or a job of many ranks.
 SLOW_PAGES = [
     "docs/howto/gradcheck.md",
     "docs/howto/lightning.md",
+    "docs/howto/mesh.md",
     "docs/howto/ranks_that_differ.md",
 ]
 
