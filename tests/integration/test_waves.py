@@ -24,10 +24,11 @@ MESHES = {1: "--tiles 1 1", 2: "--tiles 2 1", 4: "--tiles 1 2 --replicas 2", 6: 
 
 
 @pytest.mark.sample("ranks=4")
-@pytest.mark.ranks(*MESHES, group=False, timeout=180)
+@pytest.mark.ranks(*MESHES, timeout=180)
 def test_example_matches_one_process(rank: int, world_size: int, tmp_path: Path) -> None:
     """The script raises if the difference exceeds 1e-9."""
     os.chdir(tmp_path)
+    os.environ["LOCAL_RANK"] = str(rank)  # Lightning then starts no processes.
     sys.argv = ["waves.py", "--epochs", "1", *MESHES[world_size].split()]
     waves.main()
     if rank == 0:
