@@ -13,6 +13,7 @@ SLOW_PAGES = [
     "docs/howto/gradcheck.md",
     "docs/howto/lightning.md",
     "docs/howto/ranks_that_differ.md",
+    "docs/howto/send_recv.md",
 ]
 
 

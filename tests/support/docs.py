@@ -18,8 +18,10 @@ from doctest import ELLIPSIS, NORMALIZE_WHITESPACE, OutputChecker
 from io import StringIO
 from itertools import pairwise
 from pathlib import Path
+from typing import Any
 
 import pytest
+import torch
 
 from tests.support.systems import IS_WINDOWS
 
@@ -35,6 +37,14 @@ _EXPECTED_OUTPUT = re.compile(r"print\(.*  # (.*)")
 def blocks(page: str) -> list[tuple[str, str]]:
     """Return the language and the code of each block of a page."""
     return _BLOCK.findall((ROOT / page).read_text(encoding="utf-8"))
+
+
+def load_function(page: str, name: str) -> Any:
+    """Return the function that a block of a page starts with. The function may use ``torch``."""
+    (code,) = [code for _, code in blocks(page) if code.startswith(f"def {name}(")]
+    namespace: dict[str, Any] = {"torch": torch}
+    exec(compile(code, page, "exec"), namespace)
+    return namespace[name]
 
 
 def pages_with_code() -> list[str]:
