@@ -14,6 +14,7 @@ SLOW_PAGES = [
     "docs/howto/lightning.md",
     "docs/howto/mesh.md",
     "docs/howto/ranks_that_differ.md",
+    "docs/howto/send_recv.md",
 ]
 
 
