@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import re
 import shutil
 import signal
 import socket
@@ -21,7 +22,8 @@ from pathlib import Path
 import pytest
 import torch
 
-from tests.support.cells import RUNTIMES
+from tests.support.cells import RUNTIMES, runtimes
+from tests.support.docs import blocks, script
 from tests.support.hosts import Cluster, missing_requirement
 from tests.support.recipe import Recipe, assert_weights_close, reference
 
@@ -178,8 +180,8 @@ LAUNCHERS: list[tuple[str, Launcher, tuple[str, ...]]] = [
 
 
 def cases() -> Iterator[object]:
-    for feature, launcher, runtimes in LAUNCHERS:
-        for runtime in runtimes:
+    for feature, launcher, supported in LAUNCHERS:
+        for runtime in supported:
             cell = pytest.mark.cell(feature, runtime if runtime in RUNTIMES else "raw")
             yield pytest.param(launcher, runtime, marks=cell)
 
@@ -221,6 +223,122 @@ def test_launch_from_a_jupyter_kernel(tmp_path: Path) -> None:
     run(tmp_path, (command, {"HOME": tmp_path}))
     for runtime in RUNTIMES:
         check(tmp_path / runtime)
+
+
+# ---- Ray Tune ------------------------------------------------------------------------------------
+
+RUN_TUNE = """
+import json, pathlib, runpy
+from tests.support.local_ray import local_ray
+
+with local_ray(cpus=3):
+    results = runpy.run_path("train_tune.py", run_name="__main__")["results"]
+    assert not results.errors, results.errors
+    losses = [(result.config["lr"], result.metrics["loss"]) for result in results]
+pathlib.Path("losses.json").write_text(json.dumps(losses))
+"""
+
+
+def loss_of_trial(lr: float) -> float:
+    """Return the last loss of a trial of train_tune.py, computed in one process."""
+    torch.manual_seed(0)
+    model = torch.nn.Linear(8, 4)
+    batches = torch.randn(2, 16, 8)
+    optimizer = torch.optim.SGD(model.parameters(), lr=lr)
+    for _ in range(5):
+        x = model(batches)
+        loss = (x - x.roll(1, dims=0).cos()).square().mean()
+        optimizer.zero_grad()
+        loss.backward()
+        optimizer.step()
+    return float(loss.detach())
+
+
+@pytest.mark.matrix
+@pytest.mark.cell("Ray Tune, with a plain training loop", "raw")
+def test_trials_of_ray_tune_match_single_process(tmp_path: Path) -> None:
+    code = script("docs/howto/launching.md", "train_tune.py")
+    (tmp_path / "train_tune.py").write_text(code)
+    output = run(tmp_path, *ray("raw", ["-c", RUN_TUNE, str(tmp_path)]))
+    losses = dict(json.loads((tmp_path / "losses.json").read_text()))
+    assert losses == pytest.approx({lr: loss_of_trial(lr) for lr in (0.01, 0.1)}, rel=1e-5)
+    assert "{'lr': 0.1}" in output
+
+
+# ---- a port that is in use -----------------------------------------------------------------------
+
+PORT_IN_USE = "port in use: an error, and its remedies"
+PORT_ERROR = "name: EADDRINUSE, message: address already in use"
+
+
+@pytest.fixture
+def busy_port() -> Iterator[int]:
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        yield server.getsockname()[1]
+
+
+def save_readme_script(runtime: str, folder: Path) -> None:
+    name = "train_torchrun.py" if runtime == "raw" else f"train_{runtime}.py"
+    (folder / "train.py").write_text(script("README.md", name))
+
+
+def port_commands(runtime: str, port: int, busy_port: int) -> list[Command]:
+    """Return the guide's commands that choose a free port and that name ``port``, in this order.
+
+    Both commands inherit ``busy_port`` as ``MASTER_PORT``.
+    """
+    path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+    variables = {"PATH": path, "MASTER_PORT": busy_port}
+    lines = [line for _, code in blocks("docs/troubleshooting.md") for line in code.splitlines()]
+    launcher = "torchrun" if runtime == "raw" else "python"
+    return [
+        (["env", *line.replace("29501", str(port)).split()], variables)
+        for line in lines
+        if launcher in line and line.endswith(" train.py")
+    ]
+
+
+def run_to_failure(folder: Path, start: Command) -> str:
+    """Run a command, assert that it fails, and return its output."""
+    log = folder / "log"
+    with launch_process(folder, start, log) as process:
+        status = process.wait(TIMEOUT)
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(process.pid, signal.SIGKILL)  # Lightning's other ranks outlive rank 0.
+    assert status == 1, log.read_text()
+    return log.read_text()
+
+
+@pytest.mark.matrix
+@runtimes(PORT_IN_USE)
+def test_port_in_use_raises(runtime: str, busy_port: int, tmp_path: Path) -> None:
+    save_readme_script(runtime, tmp_path)
+    _, with_named_port = port_commands(runtime, busy_port, busy_port)
+    output = run_to_failure(tmp_path, with_named_port)
+    assert re.search(f"DistNetworkError: .*port: {busy_port}, .*{PORT_ERROR}", output), output
+
+
+@pytest.mark.matrix
+@pytest.mark.cell(PORT_IN_USE, "raw")
+def test_port_in_use_raises_in_the_adapter_under_srun(busy_port: int, tmp_path: Path) -> None:
+    save_readme_script("raw", tmp_path)
+    command, variables = srun("raw", ["train.py"])[0]
+    output = run_to_failure(tmp_path, (command, {**variables, "MASTER_PORT": busy_port}))
+    assert re.search(f"ContextError: .*port: {busy_port}, .*{PORT_ERROR}", output), output
+
+
+@pytest.mark.matrix
+@runtimes(PORT_IN_USE)
+def test_remedies_for_a_port_in_use(runtime: str, busy_port: int, tmp_path: Path) -> None:
+    save_readme_script(runtime, tmp_path)
+    with socket.socket() as reservation:
+        # The job can listen on the reserved port, because both sockets set SO_REUSEADDR.
+        reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        reservation.bind(("127.0.0.1", 0))
+        free_port = reservation.getsockname()[1]
+        with_any_port, with_named_port = port_commands(runtime, free_port, busy_port)
+        run(tmp_path, with_any_port)
+        run(tmp_path, with_named_port)
 
 
 # ---- two hosts -----------------------------------------------------------------------------------

@@ -38,7 +38,8 @@ def test_troubleshooting_quotes_real_error_messages() -> None:
     # Join string literals that are implicitly concatenated across lines.
     source = re.sub(r'"\s*f?"', "", "\n".join(path.read_text("utf-8") for path in files))
     page = (ROOT / "docs/troubleshooting.md").read_text("utf-8")
-    entries = page.partition("\n### ")[2].partition("\n## ")[0]
+    section = page.split("\n## Errors from this library\n")[1].partition("\n## ")[0]
+    entries = section.partition("\n### ")[2]
     quoted = [
         text for line in entries.split("\n- ")[1:] for text in QUOTED.findall(line.split(": ")[0])
     ]

@@ -37,6 +37,12 @@ def blocks(page: str) -> list[tuple[str, str]]:
     return _BLOCK.findall((ROOT / page).read_text(encoding="utf-8"))
 
 
+def script(page: str, name: str) -> str:
+    """Return the block of a page that starts with the file name ``name``."""
+    (code,) = (code for _, code in blocks(page) if code.startswith(f"# {name}\n"))
+    return code
+
+
 def pages_with_code() -> list[str]:
     """Return the English pages that contain Python code."""
     return [page for page in PAGES if "python" in dict(blocks(page)) and "/zh/" not in page]

@@ -9,7 +9,6 @@ from __future__ import annotations
 import os
 import signal
 import sys
-import tempfile
 import warnings
 from functools import partial
 from pathlib import Path
@@ -19,6 +18,7 @@ import torch
 
 from collectives import Exchange
 
+from .local_ray import local_ray
 from .recipe import Net, Recipe, full_weights
 from .runtimes import train
 
@@ -84,17 +84,13 @@ def ray_main(runtime: str, folder: Path) -> None:
             overrides = {"strategy": RayDDPStrategy(), "plugins": [RayLightningEnvironment()]}
         main(runtime, folder, **overrides)
 
-    # Ray creates Unix sockets in this directory, so its path must be short.
-    with tempfile.TemporaryDirectory(dir="/tmp", ignore_cleanup_errors=True) as short:
-        memory = 100 * 2**20
-        ray.init(num_cpus=2, include_dashboard=False, object_store_memory=memory, _temp_dir=short)
+    with local_ray(cpus=2):
         TorchTrainer(
             work,
             torch_config=TorchConfig(backend="gloo"),
             scaling_config=ray.train.ScalingConfig(num_workers=2),
             run_config=ray.train.RunConfig(storage_path=str(folder), name="run"),
         ).fit()
-        ray.shutdown()
 
 
 if __name__ == "__main__":
