@@ -79,6 +79,7 @@ def search_headings(index: Any, query: str) -> set[str]:
     return pages
 
 
+@pytest.mark.filterwarnings("ignore:.myst_parser.* is deprecated")
 def test_search_finds_each_topic_in_a_heading(tmp_path: Path) -> None:
     index = build_search_index(tmp_path)
     for page, queries in QUERIES.items():

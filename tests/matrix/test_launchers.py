@@ -245,13 +245,15 @@ def loss_of_trial(lr: float) -> float:
     model = torch.nn.Linear(8, 4)
     batches = torch.randn(2, 16, 8)
     optimizer = torch.optim.SGD(model.parameters(), lr=lr)
+    losses: list[float] = []
     for _ in range(5):
         x = model(batches)
         loss = (x - x.roll(1, dims=0).cos()).square().mean()
         optimizer.zero_grad()
         loss.backward()
         optimizer.step()
-    return float(loss.detach())
+        losses.append(loss.item())
+    return losses[-1]
 
 
 @pytest.mark.matrix
