@@ -14,7 +14,7 @@ from torch.nn.functional import mse_loss
 from torch.utils.data import DataLoader, TensorDataset
 
 from examples import waves
-from tests.support.docs import blocks
+from tests.support.docs import script
 from tests.support.lightnings import make_runtime
 
 pytestmark = pytest.mark.filterwarnings("ignore:::lightning")
@@ -45,12 +45,13 @@ def test_example_recovers_the_map() -> None:
 
 @pytest.mark.ranks(4, timeout=60)
 def test_script_of_the_guide_matches_one_process() -> None:
-    (script,) = (code for _, code in blocks("docs/howto/mesh.md") if code.startswith("# tiles.py"))
     namespace: dict[str, Any] = {"__name__": "tiles"}
-    exec(script, namespace)
+    exec(script("docs/howto/mesh.md", "tiles.py"), namespace)
     torch.set_default_dtype(torch.float64)
     model = namespace["Waves"]()
-    make_runtime("Trainer", max_epochs=1, use_distributed_sampler=True).fit(model)
+    trainer = make_runtime("Trainer", max_epochs=1, use_distributed_sampler=True)
+    trainer.fit(model)
+    logged = trainer.callback_metrics["val_loss"].item()
     dist.destroy_process_group()
 
     reference = namespace["Waves"]()
@@ -61,3 +62,5 @@ def test_script_of_the_guide_matches_one_process() -> None:
         mse_loss(reference(pulses), targets).backward()
         optimizer.step()
     torch.testing.assert_close(model.speed, reference.speed, rtol=0, atol=1e-12)
+    pulses, targets = reference.val_dataloader().dataset.tensors
+    assert logged == pytest.approx(mse_loss(reference(pulses), targets).item())
