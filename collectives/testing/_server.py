@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from importlib.util import find_spec, module_from_spec
 from typing import Any
+from unittest.mock import patch
 
 from .._utils.torch_internals import DYNAMO_MODULE
 
@@ -37,8 +38,11 @@ def process_factory(start_method: str | None) -> Iterator[Any]:
         process._Popen = lambda _: launcher.Popen(context.Process(**options))
         return process
 
+    path = os.pathsep.join(map(str, sys.path))
     try:
-        server.ensure_running()
+        # The server would otherwise import from the working directory instead of from sys.path.
+        with patch.dict(os.environ, PYTHONPATH=path, PYTHONSAFEPATH="1"):
+            server.ensure_running()
     except OSError:  # The path of the temporary directory may be too long for a socket.
         yield context.Process
         return
