@@ -27,15 +27,15 @@ def process_factory(start_method: str | None) -> Iterator[Any]:
         return
     launcher = _load_copy("multiprocessing.popen_forkserver")
     launcher.forkserver = _load_copy("multiprocessing.forkserver")
-    server = launcher.forkserver._forkserver
+    server = launcher.forkserver._forkserver  # private multiprocessing API
     # These imports leave CUDA alone. The user's modules may not, so each rank imports those.
     lightning = sys.modules.keys() & {"lightning", "pytorch_lightning"}
     server.set_forkserver_preload([DYNAMO_MODULE, *lightning])
 
     def create(**options: Any) -> Any:
         process = context.Process(**options)
-        # The server gets a second object, because this lambda cannot be pickled.
-        process._Popen = lambda _: launcher.Popen(context.Process(**options))
+        twin = context.Process(**options)  # The server cannot receive an object with a lambda.
+        process._Popen = lambda _: launcher.Popen(twin)  # private multiprocessing API
         return process
 
     path = os.pathsep.join(map(str, sys.path))
@@ -49,8 +49,9 @@ def process_factory(start_method: str | None) -> Iterator[Any]:
     try:
         yield create
     finally:
-        os.kill(server._forkserver_pid, signal.SIGKILL)  # It would wait for a rank's children.
-        server._stop()
+        # Left to itself, the server would wait for the children of a rank.
+        os.kill(server._forkserver_pid, signal.SIGKILL)  # private multiprocessing API
+        server._stop()  # private multiprocessing API
 
 
 def _load_copy(name: str) -> Any:
