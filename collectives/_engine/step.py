@@ -32,7 +32,7 @@ class StepState:
         self.profiler: Profiler | None = None
         self._loss_observer: Callable[[Tensor], None] | None = None
 
-    def mark(self, numbers: tuple[int, ...]) -> None:
+    def set_numbers(self, numbers: tuple[int, ...]) -> None:
         """Label the following exchanges with these numbers."""
         self.numbers = numbers
 
@@ -48,8 +48,8 @@ class StepState:
             yield batch
         self.iteration = outer
 
-    def mark_backward(self, sequence_numbers: dict[int, int]) -> None:
-        """Label the following exchanges as the backward of a call, until this is given ``{}``."""
+    def set_backward_of(self, sequence_numbers: dict[int, int]) -> None:
+        """Label the following exchanges as the backward of a call, or stop with ``{}``."""
         self.backward_of = sequence_numbers
 
     def observe_next_loss(self, observer: Callable[[Tensor], None]) -> None:

@@ -22,6 +22,6 @@ def is_capturing() -> bool:
 def upload(table: Tensor, device: torch.device) -> Tensor:
     """Copy a table from the CPU to a device, without a host sync. Replays copy the same values."""
     if device.type == "cuda":
-        # torch keeps pinned memory for as long as the copy, or a graph that has it, needs it.
+        # torch keeps pinned memory alive until the copy is done, or while a graph may replay it.
         table = table.pin_memory()
     return table.to(device, non_blocking=True)

@@ -1,6 +1,6 @@
 """Decorators that control how ``torch.compile`` treats a function.
 
-Importing Dynamo takes as long as importing torch, so none of them loads it.
+Importing Dynamo takes as long as importing torch, so none of these decorators imports Dynamo.
 """
 
 from __future__ import annotations
