@@ -32,7 +32,9 @@ STANDARD_NAMES = frozenset(
     {"_asdict", "_current_frames", "_exit", "_fields", "_getframe", "_make", "_replace"}
 )
 # A line with this comment uses a private attribute of a package other than PyTorch.
-OTHER_PACKAGE = re.compile(r"# private (Lightning|transformers|accelerate|libc|multiprocessing) API")
+OTHER_PACKAGE = re.compile(
+    r"# private (Lightning|transformers|accelerate|libc|multiprocessing) API"
+)
 
 
 def parse(*directories: str) -> dict[Path, ast.Module]:

@@ -120,19 +120,6 @@ def _raise_group_not_pickled() -> None:
     )
 
 
-class GroupAdapter:
-    """An adapter for an existing process group, for code that cannot import ``adapters``."""
-
-    def __init__(self, group: GroupOrFunction | None, device: torch.device | None) -> None:
-        self._choice = GroupChoice(group)
-        self._device = device
-
-    def context(self) -> Context:
-        """Return the current rank, world size, device and process group."""
-        hint = "Call torch.distributed.init_process_group() first"
-        return find_context(self._choice, source="script", hint=hint, device=self._device)
-
-
 def group_of_device_mesh(mesh: DeviceMesh) -> ProcessGroup:
     """Return an existing process group that has the ranks of ``mesh`` in row-major order.
 

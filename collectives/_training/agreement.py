@@ -23,10 +23,10 @@ from .._operations.pytrees.metadata import (
     gather_sizes,
 )
 from .._protocol.records import add_to_counter, parse
-from .._runtime.bind import GroupAdapter, default_group
+from .._runtime.bind import default_group
 from .._utils.reporting import at_rank
 from ..errors import ContextError, ExchangeError, ExchangeTimeout, MalformedRecord
-from ..exchange import Exchange
+from ..exchange import Adapter, Exchange, GroupAdapter
 from ..topology import Ring
 from ..topology._group import whole_group
 
@@ -36,14 +36,14 @@ if TYPE_CHECKING:
     import torch
     from torch.distributed import ProcessGroup, Store  # type: ignore[attr-defined]
 
-    from .._runtime.context import Adapter, Context
+    from .._runtime.context import Context
     from ..errors import CollectivesError
 
 T = TypeVar("T")
 
 
-class _WithoutSteps:
-    """An adapter without its optional methods."""
+class _WithoutSteps(Adapter):
+    """Has the context of another adapter, and the defaults of all other hooks."""
 
     def __init__(self, adapter: Adapter) -> None:
         self._adapter = adapter
@@ -59,7 +59,7 @@ def companion(exchange: Exchange) -> Exchange:
     steps, a rank may write a checkpoint, so it has the timeout of the process group.
     """
     settings = exchange._endpoint.settings
-    return Exchange(settings.topology, _WithoutSteps(settings.adapter), verify=settings.verify)
+    return Exchange(settings.topology, _WithoutSteps(exchange._adapter), verify=settings.verify)
 
 
 def world_exchange(device: torch.device) -> Exchange:

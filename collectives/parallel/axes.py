@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import torch.distributed as dist
 
-from ._core import endpoint_of
+from ._core import adapter_of
 
 if TYPE_CHECKING:
     from .. import Exchange
@@ -25,5 +25,5 @@ def as_axes(axes: Axis | Sequence[Axis]) -> tuple[Axis, ...]:
 
 def spans_subgroup(exchange: Exchange) -> bool:
     """Return whether the job has other ranks. A simulation or ``alone=True`` is a job by itself."""
-    context = endpoint_of(exchange).settings.adapter.context()
+    context = adapter_of(exchange).context()
     return context.group is not None and context.size < dist.get_world_size()

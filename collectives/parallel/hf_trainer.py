@@ -13,6 +13,7 @@ import torch
 from .._runtime.bind import GroupChoice, find_context
 from .._utils.classes import has_attributes
 from ..errors import ArgumentError, ContextError
+from ..exchange import Adapter
 from .axes import as_axes
 from .huggingface.trainer import replicate_accelerator, replicate_trainer
 
@@ -22,7 +23,7 @@ if TYPE_CHECKING:
     from torch import nn
 
     from .. import Context
-    from .._training.parts.state import PartsState
+    from .._engine.interfaces import Parts
 
 _HINT = (
     "Launch the script with torchrun or accelerate, and without GPUs pass use_cpu=True to the"
@@ -42,7 +43,7 @@ class _Accelerator(Protocol):
     def wait_for_everyone(self) -> None: ...
 
 
-class HFTrainerAdapter:
+class HFTrainerAdapter(Adapter):
     """Provides the rank, world size, device and process group of a transformers or TRL Trainer.
 
     With ``replicate``, it also **changes the Trainer's data loaders** for
@@ -111,7 +112,7 @@ class HFTrainerAdapter:
                 f" {type(trainer).__name__}; omit it, because the adapter uses trainer.model"
             )
 
-    def adopt(self, parts: PartsState) -> NoReturn:
+    def adopt(self, parts: Parts) -> NoReturn:
         """Refuse a model with rank-local parts, which this Trainer would clip and save wrongly."""
         raise ContextError(
             f"{parts.operation}: the Trainer of transformers is not supported, because it clips and"

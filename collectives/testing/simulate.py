@@ -9,8 +9,10 @@ from typing import TYPE_CHECKING, TypeVar
 
 import torch
 
-from .._runtime.context import Context, simulated_rank
+from .._group_exchanges import simulated_rank
+from .._runtime.context import Context
 from ..errors import ArgumentError
+from ..exchange import Adapter
 from ._world import SimulatedTransport, Traffic, World
 
 if TYPE_CHECKING:
@@ -22,7 +24,7 @@ T = TypeVar("T")
 
 
 @dataclass(frozen=True)
-class SimulatedAdapter:
+class SimulatedAdapter(Adapter):
     """The adapter of one simulated rank. Pass it to ``Exchange``."""
 
     transport: SimulatedTransport

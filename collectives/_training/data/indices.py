@@ -24,6 +24,7 @@ from torch.utils.data import (
 )
 
 from ..._utils.torch_internals import unwrap_lightning_data
+from ...exchange import Adapter
 from .columns import SampleError
 from .even_steps import loader_length
 
@@ -34,7 +35,7 @@ _DIVIDERS = ("DistributedSamplerWrapper", "UnrepeatedDistributedSamplerWrapper")
 
 
 def find_indices(
-    outputs: Sequence[Any], loader: Any, adapter: object
+    outputs: Sequence[Any], loader: Any, adapter: Adapter
 ) -> tuple[list[int | list[int]], DistributedSampler[Any] | None]:
     """Return the index or the indices of each step, and the ``DistributedSampler``, if any.
 
@@ -44,15 +45,14 @@ def find_indices(
     sampler = _find_sampler(loader)
     distributed = _check_sampler(sampler)
     # Only a runtime that runs the loop itself knows when the pass began, and where it stopped.
-    count_batches = getattr(adapter, "count_batches", None)
-    scheduled = None if count_batches is None else count_batches(loader)
+    scheduled = adapter.count_batches(loader)
 
     if distributed is not None and distributed.shuffle and scheduled is None:
         # Fabric's wrapper sets a new epoch for each pass, so only the first pass would be accepted.
         inner = inspect.unwrap(loader)
         is_from_fabric = unwrap_lightning_data(inner) is not inner
         # A Trainer starts the workers of its training loader before set_epoch, even for epoch 0.
-        may_be_reshuffled = distributed.epoch != 0 or count_batches is not None or is_from_fabric
+        may_be_reshuffled = distributed.epoch != 0 or adapter.runs_loop or is_from_fabric
         if may_be_reshuffled:
             problem = "the sampler shuffles, and its epoch may have changed since the pass began"
             raise SampleError(problem, f"{PASS_IDS}; or, for evaluation, use shuffle=False")

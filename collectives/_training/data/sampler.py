@@ -70,7 +70,7 @@ def distributed_sampler(
         >>> simulate(4, program)
         [[0, 2], [0, 2], [1, 3], [1, 3]]
     """
-    context = exchange._endpoint.settings.adapter.context()
+    context = exchange._adapter.context()
     # A simulation or alone=True has no group, and is a job by itself.
     if context.group is not None and context.size < dist.get_world_size():
         # The other ranks may be data-parallel replicas, but also tensor or pipeline parallel.

@@ -162,7 +162,7 @@ class Selection:
             )
 
     def _check_spans_job(self, exchange: Exchange) -> None:
-        group = exchange._endpoint.settings.adapter.context().group
+        group = exchange._adapter.context().group
         if group is not None and group.size() < dist.get_world_size():
             raise rank_error(
                 exchange,

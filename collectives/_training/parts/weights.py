@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any
 from torch import Size, Tensor
 from torch import distributed as dist
 
-from ..._runtime.context import simulated_rank
+from ..._group_exchanges import simulated_rank
 from ..._utils.reporting import rank_error
 from ...errors import CheckpointError
 from .checkpoint import gather_whole, select_own

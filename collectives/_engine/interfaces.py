@@ -1,0 +1,63 @@
+"""The methods that the engine and the operations call on objects from higher layers.
+
+mypy checks each implementation where the upper layer hands its object to the engine.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Protocol
+
+if TYPE_CHECKING:
+    from torch.nn import Module
+
+    from .._runtime.context import Context
+
+
+class Runtime(Protocol):
+    """The hooks of :class:`~collectives.Adapter` that an exchange reads."""
+
+    def context(self) -> Context:
+        """Return the rank, world size, device and process group."""
+
+    def step(self) -> tuple[int, ...]:
+        """Return the position of the training loop."""
+
+    def ddp(self) -> Module | None:
+        """Return the DDP wrapper that the runtime has created."""
+
+
+class Owner(Protocol):
+    """The :class:`~collectives.Exchange` that owns an endpoint."""
+
+    def _attach(self, *, has_new_group: bool) -> None:
+        """Tell the runtime about this Exchange, if the process group or the loop is new."""
+
+
+class Parts(Protocol):
+    """A model whose weights differ between ranks. ``PartsState`` implements this protocol.
+
+    Attributes:
+        module: The model.
+        operation: The function that the user has called on the model, such as ``rank_local``.
+    """
+
+    module: Module
+    operation: str
+
+    def prepare(self, *, is_final: bool = True) -> None:
+        """Start a run. All ranks call this method before DDP sees the model."""
+
+    def uses(self, exchange: Owner | None) -> bool:
+        """Return whether the parts were declared with ``exchange``."""
+
+    def is_part(self) -> bool:
+        """Return whether the model holds only one rank's part of the weights."""
+
+    def check_forward(self) -> None:
+        """Raise if the running forward pass would give the parts wrong gradients."""
+
+    def check_is_whole(self, operation: str, *, is_own_exchange: bool) -> None:
+        """Raise if the model holds only a part, and is calling an operation on a single rank."""
+
+    def refuse_same_loss(self) -> None:
+        """Raise if ``same_loss=True`` would give the parts wrong gradients."""
