@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Generic
 
 import torch
 from torch.utils.data import get_worker_info
-from typing_extensions import TypeVar  # That of typing has no default before Python 3.13.
+from typing_extensions import TypeVar  # typing.TypeVar has no default before Python 3.13.
 
 from .._utils.call_site import find_direct_caller
 from ..topology import Topology
@@ -46,10 +46,10 @@ class ExchangeBase(Generic[TopologyT_co]):
     def topology(self) -> TopologyT_co:
         """The topology, instantiated for the world size."""
         self._read_ranks()
-        return self._endpoint.topology  # type: ignore[return-value]  # It is not None after binding.
+        return self._endpoint.topology  # type: ignore[return-value]  # Binding has set the topology.
 
     def _read_ranks(self) -> Communicator | Context:
-        """Bind for one of the properties. User code may keep their values, unlike the library."""
+        """Return an object with the rank and size, and note if user code reads them too early."""
         if torch.compiler.is_dynamo_compiling():
             return self._endpoint.communicator
         if get_worker_info() is not None:  # A DataLoader worker cannot bind.

@@ -32,9 +32,8 @@ def runs_on_host(function: F) -> F:
     return hide_from_dynamo(function, reason)
 
 
-def is_jit_tracing() -> bool:
-    """Return whether ``torch.jit.trace`` is recording, as in the older exporter for ONNX."""
-    return bool(torch.jit.is_tracing())  # type: ignore[attr-defined, no-untyped-call]
+# Returns whether torch.jit.trace is recording, as in the older exporter for ONNX.
+is_jit_tracing: Callable[[], bool] = torch.jit.is_tracing  # type: ignore[attr-defined]
 
 
 def is_tracing() -> bool:

@@ -404,9 +404,9 @@ def test_only_the_first_passes_use_the_store(
         return stores[-1]
 
     stores: list[mock.Mock] = []
-    walk = mock.Mock(wraps=fsdp._walk)
+    walk = mock.Mock(wraps=fsdp._find_usages)
     monkeypatch.setattr(fsdp, "group_store", count_requests)
-    monkeypatch.setattr(fsdp, "_walk", walk)
+    monkeypatch.setattr(fsdp, "_find_usages", walk)
     exchange = Exchange(Ring, RawDDPAdapter())
     mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("column", "row"))
     model = sharded_net(mesh if hybrid else None)
