@@ -1,0 +1,176 @@
+"""Checks the names and texts of torch on which the code outside of ``torch_internals.py`` relies.
+
+A comparison of strings or a ``getattr`` with a default would miss a rename without any error. Each
+test lets torch produce a name, and lists the code to mend if that name has changed.
+"""
+
+from __future__ import annotations
+
+import inspect
+import pkgutil
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch._subclasses.fake_tensor import FakeTensorMode
+from torch.distributed import _functional_collectives as functional
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.tensor import DTensor
+from torch.nn.parallel import DistributedDataParallel
+from torch.utils.checkpoint import checkpoint
+
+from collectives._utils.call_site import find_running_modules
+from collectives._utils.torch_internals import TorchDispatchMode
+from collectives.testing import _slopes
+from tests.support.fake_world import fake_world
+
+
+def check(name: str, found: str | list[str], *users: str) -> None:
+    """Assert that a name is in what torch has produced, and in the source of each of its users."""
+    assert name in found, f"torch no longer has {name!r}; mend {' and '.join(users)}"
+    for user in users:
+        source = inspect.getsource(pkgutil.resolve_name(f"collectives.{user}"))
+        assert name in source, f"{user} no longer uses {name!r}; update this test"
+
+
+@pytest.fixture
+def world() -> Iterator[None]:
+    with fake_world(rank=0, size=2):
+        yield
+
+
+class Operators(TorchDispatchMode):
+    """Lists the names of the operators that run."""
+
+    def __enter__(self) -> list[str]:
+        super().__enter__()
+        self.names: list[str] = []
+        return self.names
+
+    def __torch_dispatch__(self, op: Any, _types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        self.names.append(op.name())
+        return op(*args, **kwargs)
+
+
+def test_the_node_of_a_leaf() -> None:
+    x = torch.ones(1, requires_grad=True)
+    check(
+        "variable",
+        dir(torch.autograd.graph.get_gradient_edge(x).node),
+        "_engine.autograd.absent:propagate_absence",
+        "_engine.autograd.fsdp:_walk",
+        "_engine.autograd.join:is_constant",
+        "_engine.autograd.skipped:_input_leaves",
+    )
+    if torch.__version__ >= "2.10":
+        check("grad_dtype", dir(x), "_engine.autograd.absent:_fill_absent_grad")
+
+
+@pytest.mark.usefixtures("world")
+def test_tensor_subclasses() -> None:
+    fake = FakeTensorMode().from_tensor(torch.ones(1))
+    check("fake_mode", dir(fake), "_engine.autograd.arguments:_find_refusal")
+    x = DTensor.from_local(torch.ones(1), init_device_mesh("cpu", (2,)))
+    check("to_local", dir(x), "_engine.autograd.arguments:_find_refusal")
+    check("placements", dir(x), "testing._exact:convert_model")
+    check("DTensor", [type(x).__name__], "nn.shards:local_shard")
+
+
+def test_the_prefix_of_a_compiled_module() -> None:
+    compiled: Any = torch.compile(nn.Linear(1, 1), backend="eager")
+    check(
+        "_orig_mod",
+        [name.partition(".")[0] for name in compiled.state_dict()],
+        "_operations.neighborhood:_signature",
+        "_training.parts.entries",
+        "_training.parts.selection:_NamesAndPatterns.__contains__",
+        "_training.parts.selection:_ignore_in_ddp",
+    )
+
+
+@pytest.mark.usefixtures("world")
+def test_the_attributes_of_ddp() -> None:
+    names = dir(DistributedDataParallel(nn.Linear(1, 1), init_sync=False))
+    check("module", names, "nn.gradient_cache:_find_ddp", "_training.parts.entries")
+    check(
+        "require_backward_grad_sync",
+        names,
+        "adapters._lightning.callback:ExchangeHooks.on_after_backward",
+    )
+
+
+@pytest.mark.usefixtures("world")
+def test_the_error_of_ddp_for_a_reentrant_checkpoint() -> None:
+    class Model(nn.Linear):
+        def forward(self, x: Tensor) -> Any:
+            return checkpoint(super().forward, x, use_reentrant=True)
+
+    ddp = DistributedDataParallel(Model(1, 1), init_sync=False, find_unused_parameters=True)
+    with pytest.raises(RuntimeError) as error:
+        ddp(torch.ones(1, requires_grad=True)).backward()
+    check("ready only once", str(error.value), "testing.gradcheck:_launch")
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")  # The import uses TorchScript.
+def test_the_sharded_optimizer() -> None:
+    from torch.distributed.optim import ZeroRedundancyOptimizer
+
+    user = "_training.parts.state:PartsState.check_optimizers"
+    check("consolidate_state_dict", dir(ZeroRedundancyOptimizer), user)
+
+
+def test_the_lazy_start_of_cuda() -> None:
+    check("is_initialized", dir(torch.cuda), "nn.gradient_cache:_accelerators_in_use")
+
+
+def test_find_running_modules_sees_the_argument_of_export(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The tracer is replaced, because it is slow and the test needs only the frame above it."""
+    monkeypatch.setattr("torch.export._trace._export", lambda *_, **__: find_running_modules())
+    layer = nn.Tanh()
+    found: Any = torch.export.export(layer, (torch.ones(1),), strict=True)
+    assert layer in found
+
+
+def test_the_operators_that_gradcheck_treats_specially() -> None:
+    x = torch.ones(1, 1, 2, 8, requires_grad=True)
+    with Operators() as names:
+        torch.randperm(2)
+        nn.functional.rrelu(x, training=True)
+        nn.functional.scaled_dot_product_attention(x, x, x).sum().backward()
+    text = " ".join(names)
+    check("randperm", text, "testing._exact:ExactMode._draw")
+    check("rrelu", text, "testing._exact:ExactMode._draw")
+    check("attention", text, "testing._exact:ExactMode.__torch_dispatch__")
+    check("backward", text, "testing._slopes:ConstantsMode.__torch_dispatch__")
+    registered = torch._C._dispatch_get_all_op_names()
+    check("aten::_grouped_mm", registered, "testing._exact:ExactMode.__torch_dispatch__")
+
+
+def test_the_error_of_an_operator_without_float64() -> None:
+    with pytest.raises(RuntimeError) as error:
+        torch.ones(1, dtype=torch.float64).bitwise_not()
+    check("ouble", str(error.value), "testing._exact:ExactMode.__torch_dispatch__")
+
+
+SENDING_CALLS = [
+    ("_SENDS_FIRST", lambda x: dist.isend(x, 1)),
+    ("_SENDS_FIRST", lambda x: functional.all_gather_tensor(x, 0, dist.new_group()).clone()),
+    (
+        "_SENDS_FIRST",
+        lambda x: functional.all_to_all_single(x, None, None, dist.new_group()).clone(),
+    ),
+    ("_SENDS_SECOND", lambda x: dist.all_gather([x.clone(), x.clone()], x)),
+    ("_SENDS_SECOND", lambda x: dist.all_to_all_single(x.clone(), x)),
+]
+
+
+@pytest.mark.filterwarnings("ignore::FutureWarning")  # torch 2.13 has a new name for the gather.
+@pytest.mark.parametrize(("pattern", "call"), SENDING_CALLS)
+@pytest.mark.usefixtures("world")
+def test_the_operators_that_send(pattern: str, call: Any) -> None:
+    with Operators() as names:
+        call(torch.ones(2))
+    assert any(map(getattr(_slopes, pattern).match, names)), f"mend testing._slopes:{pattern}"
