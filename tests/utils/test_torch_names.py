@@ -46,7 +46,7 @@ class Operators(TorchDispatchMode):
     """Lists the names of the operators that run."""
 
     def __enter__(self) -> list[str]:
-        super().__enter__()
+        super().__enter__()  # type: ignore[no-untyped-call]
         self.names: list[str] = []
         return self.names
 
@@ -136,7 +136,7 @@ def test_find_running_modules_sees_the_argument_of_export(monkeypatch: pytest.Mo
 
 def test_the_operators_that_gradcheck_treats_specially() -> None:
     x = torch.ones(1, 1, 2, 8, requires_grad=True)
-    with Operators() as names:
+    with Operators() as names:  # type: ignore[no-untyped-call]
         torch.randperm(2)
         nn.functional.rrelu(x, training=True)
         nn.functional.scaled_dot_product_attention(x, x, x).sum().backward()
@@ -171,6 +171,6 @@ SENDING_CALLS = [
 @pytest.mark.parametrize(("pattern", "call"), SENDING_CALLS)
 @pytest.mark.usefixtures("world")
 def test_the_operators_that_send(pattern: str, call: Any) -> None:
-    with Operators() as names:
+    with Operators() as names:  # type: ignore[no-untyped-call]
         call(torch.ones(2))
     assert any(map(getattr(_slopes, pattern).match, names)), f"mend testing._slopes:{pattern}"
