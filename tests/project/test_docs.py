@@ -5,8 +5,10 @@ from __future__ import annotations
 import re
 
 import pytest
+import torch
 
-from tests.support.docs import PAGES, ROOT
+import collectives.functional  # noqa: F401  (This registers the operators.)
+from tests.support.docs import PAGES, ROOT, blocks
 
 CHINESE = {
     "README.md": "docs/zh/index.md",
@@ -44,3 +46,19 @@ def test_troubleshooting_quotes_real_error_messages() -> None:
         text for line in entries.split("\n- ")[1:] for text in QUOTED.findall(line.split(": ")[0])
     ]
     assert [text for text in quoted if text not in source] == []
+
+
+def test_picture_of_the_layers_matches_the_contract() -> None:
+    pyproject = (ROOT / "pyproject.toml").read_text("utf-8")
+    (contract,) = re.findall(r"^layers = \[$(.*?)^\]", pyproject, re.MULTILINE | re.DOTALL)
+    layers = [layer.split(" | ") for layer in re.findall(r'"(.+)"', contract)]
+    (picture,) = [text for _, text in blocks("docs/inside.md") if "\n_engine " in text]
+    # At least three spaces separate the packages of a layer from their description.
+    drawn = [line.partition("   ")[0].split() for line in picture.splitlines()]
+    assert drawn == layers
+
+
+def test_all_registered_operators_are_listed() -> None:
+    page = (ROOT / "docs/maintaining.md").read_text("utf-8")
+    listed = set(re.findall(r"`(collectives::\w+)`", page))
+    assert listed == {f"collectives::{name}" for name in torch.ops.collectives}

@@ -1,0 +1,60 @@
+"""A plan that does not fit its tensors is refused before anything is sent."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+from torch import Tensor
+
+from adapters.raw_ddp import RawDDPAdapter
+from collectives import Adapter, Exchange, Ring
+from collectives._operations.pytrees.send import send_trees
+from collectives._protocol.plan import Plan, Transfer
+from collectives.errors import ArgumentError
+from collectives.testing import simulate
+
+MESSAGES = {
+    "inputs": "1 sends and 2 receives, but got 2 inputs and 2 templates.*one input per send",
+    "templates": "1 sends and 2 receives, but got 1 inputs and 1 templates.*default_like=",
+    "destination": "peer [13] does not exist.*use a rank of the Exchange",
+    "source": "peer -1 does not exist.*or None",
+}
+
+
+def faulty_shift(ring: Exchange, x: Tensor, fault: str, as_pytree: bool) -> list[Tensor]:
+    """Shift ``x``, and receive zeros from nobody. Without a fault, all remedies are applied."""
+    destination = ring.size if fault == "destination" else (ring.rank + 1) % ring.size
+    source = (ring.rank - 1) % ring.size
+    nobody = -1 if fault == "source" else None
+    plan = Plan("faulty", (Transfer(destination),), (Transfer(source), Transfer(nobody)))
+    tree = (x, "a value, which travels first") if as_pytree else x
+    inputs = [tree, tree] if fault == "inputs" else [tree]
+    templates = None if fault in ("inputs", "templates") else [tree, tree]
+    received = send_trees(ring, plan, inputs, default_like=templates)
+    return [result[0] if as_pytree else result for result in received]
+
+
+def refuse_and_mend(adapter: Adapter, fault: str, mode: str) -> None:
+    ring = Exchange(Ring, adapter)
+    x = torch.tensor(ring.rank + 1.0)
+    ring.shift(x)
+    shift = torch.compile(faulty_shift, backend="aot_eager") if mode == "compiled" else faulty_shift
+    if ring.rank == 0:  # If this rank sent anything, the next call would not match.
+        with pytest.raises(ArgumentError, match=f"faulty.*{MESSAGES[fault]}"):
+            shift(ring, x, fault, mode == "pytree")
+    received = faulty_shift(ring, x, "", mode == "pytree")
+    assert [y.item() for y in received] == [(ring.rank - 1) % ring.size + 1, 0]
+
+
+@pytest.mark.parametrize("has_group", [True, False], ids=["group", "no group"])
+@pytest.mark.parametrize(
+    "mode", ["tensor", "pytree", pytest.param("compiled", marks=pytest.mark.slow)]
+)
+@pytest.mark.parametrize("fault", MESSAGES)
+def test_error_and_its_remedy(fault: str, mode: str, has_group: bool) -> None:
+    if mode == "compiled":
+        torch.compiler.reset()
+    if has_group:
+        simulate(3, refuse_and_mend, fault, mode)
+    else:
+        refuse_and_mend(RawDDPAdapter(device="cpu"), fault, mode)
