@@ -61,7 +61,7 @@ def test_the_node_of_a_leaf() -> None:
         "variable",
         dir(torch.autograd.graph.get_gradient_edge(x).node),
         "_engine.autograd.absent:propagate_absence",
-        "_engine.autograd.fsdp:_walk",
+        "_engine.autograd.fsdp:_find_usages",
         "_engine.autograd.join:is_constant",
         "_engine.autograd.skipped:_input_leaves",
     )
