@@ -1,1 +1,1 @@
-"""The implementations of the ``python -m collectives`` commands."""
+"""The implementation of ``python -m collectives doctor``."""

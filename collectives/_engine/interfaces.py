@@ -1,4 +1,4 @@
-"""The methods that the engine and the operations call on objects from higher layers.
+"""What the engine, the operations and the adapters see of objects from other layers.
 
 mypy checks each implementation where the upper layer hands its object to the engine.
 """

@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Context, Exchange, Ring, gather_samples, rank_local
-from collectives.errors import ContextError
+from collectives.errors import ArgumentError, ContextError
 from collectives.testing import simulate
 from tests.support.docs import blocks
 
@@ -46,7 +46,7 @@ def test_adapter_of_the_architecture_page(rank: int) -> None:
 
 
 class Hooks:
-    """Notes the calls of three hooks."""
+    """Notes the calls of its hooks."""
 
     def __init__(self, adapter: Adapter) -> None:
         self.adapter = adapter
@@ -67,6 +67,9 @@ class Hooks:
         self.calls.append("step")
         return (0,)
 
+    def count_batches(self, _: object) -> None:
+        return None
+
 
 class DerivedHooks(Hooks, Adapter):
     pass
@@ -84,6 +87,16 @@ def test_hooks_are_called_with_and_without_the_base_class(kind: Any) -> None:
         assert hooks.calls == ["attach", "step", "step", "attach", "step"]
 
     simulate(2, program)
+
+
+@pytest.mark.parametrize("kind", [Hooks, DerivedHooks])
+def test_a_runtime_that_counts_batches_must_know_a_shuffled_loader(kind: Any) -> None:
+    exchange = Exchange(Ring, kind(RawDDPAdapter(device="cpu")))
+    assert repr(exchange) == f"Exchange(Ring, {kind.__name__})"
+    dataset: Any = torch.arange(7)
+    loader = DataLoader(dataset, sampler=DistributedSampler(dataset, num_replicas=1, rank=0))
+    with pytest.raises(ArgumentError, match="the sampler shuffles"):
+        gather_samples(list(loader), exchange, loader=loader)
 
 
 def test_several_ranks_without_a_group_are_refused() -> None:

@@ -58,3 +58,18 @@ def test_error_and_its_remedy(fault: str, mode: str, has_group: bool) -> None:
         simulate(3, refuse_and_mend, fault, mode)
     else:
         refuse_and_mend(RawDDPAdapter(device="cpu"), fault, mode)
+
+
+@pytest.mark.parametrize("channels", [(0, 0), (0, 2)], ids=["repeated", "never sent"])
+def test_a_receive_from_this_rank_needs_its_own_send(channels: tuple[int, int]) -> None:
+    def program(adapter: Adapter) -> None:
+        ring = Exchange(Ring, adapter)
+        inputs = [torch.tensor(1.0), torch.tensor(10.0)]
+        sends = (Transfer(ring.rank, 0), Transfer(ring.rank, 1))
+        receives = tuple(Transfer(ring.rank, channel) for channel in channels)
+        with pytest.raises(ArgumentError, match=r"without a matching send.*its own channel"):
+            send_trees(ring, Plan("copies", sends, receives), inputs)
+        assert list(send_trees(ring, Plan("copies", sends, sends), inputs)) == inputs
+
+    simulate(2, program)
+    program(RawDDPAdapter(device="cpu"))

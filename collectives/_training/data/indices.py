@@ -52,7 +52,9 @@ def find_indices(
         inner = inspect.unwrap(loader)
         is_from_fabric = unwrap_lightning_data(inner) is not inner
         # A Trainer starts the workers of its training loader before set_epoch, even for epoch 0.
-        may_be_reshuffled = distributed.epoch != 0 or adapter.runs_loop or is_from_fabric
+        # Only a runtime that runs the loop overrides this hook.
+        runs_loop = getattr(adapter.count_batches, "__func__", None) is not Adapter.count_batches
+        may_be_reshuffled = distributed.epoch != 0 or runs_loop or is_from_fabric
         if may_be_reshuffled:
             problem = "the sampler shuffles, and its epoch may have changed since the pass began"
             raise SampleError(problem, f"{PASS_IDS}; or, for evaluation, use shuffle=False")
