@@ -92,6 +92,14 @@ def test_new_sizes_in_each_step_take_at_most_twice_the_python_calls() -> None:
     assert rows["all_to_all_uneven"]["python_calls"] <= 2 * rows["all_to_all"]["python_calls"]
 
 
+@pytest.mark.slow
+@pytest.mark.usefixtures("job_directory")
+def test_ring_attention_takes_at_most_twice_the_python_calls_of_hand_written_code() -> None:
+    ours = json.loads(run_command("python -m benchmarks.host ring"))
+    by_hand = json.loads(run_command("python -m benchmarks.host --by-hand ring"))
+    assert ours["ring"]["python_calls"] <= 2 * by_hand["ring"]["python_calls"]
+
+
 # A row that each part writes only after its largest world size has run.
 LAST_ROWS = {
     "exchange": "| halo of",
