@@ -246,10 +246,13 @@ class Masked(LightningModule):
         else:
             self.register_buffer("mask", whole[rank, None].clone())
 
-    def training_step(self, _batch: object) -> Tensor:
+    def forward(self) -> Tensor:
         mask = from_local(self.mask[self.rows].expand(2, -1), self.exchange, {1: "ring"})
         assert mask.tolist() == [[1, 2]] * 2
         return mask.sum() * self.weight
+
+    def training_step(self, _batch: object) -> Tensor:
+        return self.forward()
 
     def configure_optimizers(self) -> Any:
         return torch.optim.SGD(self.parameters())
@@ -257,9 +260,15 @@ class Masked(LightningModule):
 
 @pytest.mark.filterwarnings("ignore::UserWarning")  # Lightning advises on workers.
 @pytest.mark.ranks(2, timeout=60)
-def test_rows_that_ddp_has_overwritten_are_refused(rank: int) -> None:
+@pytest.mark.parametrize("loop", ["Trainer", "plain"])
+def test_rows_that_ddp_has_overwritten_are_refused(rank: int, loop: str) -> None:
     def run(storage: str) -> None:
-        make_trainer().fit(Masked(storage, rank), [0])
+        model = Masked(storage, rank)
+        if loop == "Trainer":
+            make_trainer().fit(model, [0])
+        else:
+            ddp = DistributedDataParallel(model)
+            ddp().backward()
 
     run("attribute")
     run("whole buffer")
