@@ -1,0 +1,33 @@
+"""Random decisions. When a program fails, Hypothesis shrinks each decision to its first option."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import pairwise
+from typing import TypeVar
+
+from hypothesis import strategies as st
+
+T = TypeVar("T")
+
+
+class Choices:
+    def __init__(self, draw: st.DrawFn) -> None:
+        self._draw = draw
+
+    def one_of(self, options: Sequence[T]) -> T:
+        return options[self._draw(st.integers(0, len(options) - 1))]
+
+    def chance(self, probability: float) -> bool:
+        return self.one_of(range(20)) >= 20 * (1 - probability)
+
+    def some_of(self, options: Sequence[T], probability: float) -> tuple[T, ...]:
+        return tuple(option for option in options if self.chance(probability))
+
+    def shuffled(self, options: Sequence[T]) -> list[T]:
+        return list(self._draw(st.permutations(options)))
+
+    def partition(self, total: int, count: int) -> tuple[int, ...]:
+        """Return ``count`` sizes that add up to ``total``. Some sizes may be zero."""
+        cuts = sorted(self.one_of(range(total + 1)) for _ in range(count - 1))
+        return tuple(stop - start for start, stop in pairwise([0, *cuts, total]))

@@ -1,0 +1,367 @@
+"""Draws programs. Each rule that restricts them is a limit that the documentation states.
+
+Each program first selects some features, and then uses those often. Two features then meet more
+often than if every statement chose from all of them (Groce et al. 2012, "Swarm testing").
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from itertools import count
+from typing import TypeVar
+
+from hypothesis import strategies as st
+
+from .choices import Choices
+from .grid import Grid
+from .local import ALWAYS_TRAINED, FINITE, KEPT, LEAVES, POISONS, Expression
+from .operations import KINDS, Operation, RingPass, SameLoss, Shift
+from .program import (
+    Call,
+    Checkpoint,
+    Compute,
+    Ending,
+    Grad,
+    Join,
+    Limit,
+    Program,
+    Ranks,
+    Statement,
+    Step,
+    Wait,
+    flattened,
+)
+
+T = TypeVar("T")
+
+
+@st.composite
+def programs(
+    draw: st.DrawFn,
+    sizes: Sequence[int] = (2, 1, 2, 3, 3, 4, 4, 5),
+    limits: Sequence[Limit | None] = (None,),
+    uses_ddp: bool = False,
+) -> Program:
+    """Draw a program that may break one of ``limits``. ``None`` stands for a correct program."""
+    choose = Choices(draw)
+    breaks = choose.one_of(limits)
+    size = choose.one_of([size for size in sizes if size > 1 or not breaks])
+    features = _Features(choose, size, breaks, uses_ddp=uses_ddp)
+    frozen = {}
+    for leaf in LEAVES:
+        if leaf != ALWAYS_TRAINED and choose.chance(0.4):
+            differs = features.ranks_differ and not uses_ddp
+            frozen[leaf] = features.some_ranks() if differs else features.ranks
+    steps = [_StepWriter(features).write(before=None)]
+    while len(steps) < 3 and choose.chance(0.35):
+        steps.insert(0, _StepWriter(features).write(before=steps[0].ending))
+    algorithm = choose.one_of(["direct", "direct", "ring", "doubling"])
+    return Program(size, frozen, steps, algorithm, choose.one_of(range(50)), uses_ddp, breaks)
+
+
+class _Features:
+    """What a program uses. A program that breaks a limit has the features that the limit concerns."""
+
+    def __init__(self, choose: Choices, size: int, breaks: Limit | None, *, uses_ddp: bool) -> None:
+        self.choose = choose
+        self.ranks = tuple(range(size))
+        self.breaks = breaks
+        self.uses_ddp = uses_ddp
+        self.names = (f"v{number}" for number in count(1))
+
+        self.apis = choose.one_of([["exchange"]] * 2 + [["functional"], ["exchange", "functional"]])
+        self.has_async = breaks in (Limit.WAITS, Limit.PENDING) or choose.chance(0.4)
+        self.has_grad = breaks is Limit.TORCH_GRAD or (not uses_ddp and choose.chance(0.45))
+        self.has_torch_grad = breaks is Limit.TORCH_GRAD or (self.has_grad and choose.chance(0.3))
+        self.joins = "exchange" in self.apis and (self.has_grad or not choose.chance(0.2))
+
+        # The possible values of use_reentrant. DDP refuses True with find_unused_parameters.
+        kinds = [[False]] if uses_ddp else [[False], [False], [True], [False, True]]
+        self.checkpoints = []
+        if breaks in (Limit.PENDING, Limit.CONSTANT_INPUTS):
+            self.checkpoints = [True]
+        elif breaks is Limit.CHECKPOINT or choose.chance(0.4):
+            self.checkpoints = choose.one_of(kinds)
+
+        # No join covers the pass of torch.autograd.grad, or the gradients of functional.
+        self.needs_equal_graphs = (self.has_torch_grad and breaks is not Limit.TORCH_GRAD) or (
+            self.has_grad and "functional" in self.apis and breaks is not Limit.UNUSED
+        )
+        self.ranks_differ = not self.needs_equal_graphs and (bool(breaks) or choose.chance(0.75))
+        keeps_none = self.apis == ["exchange"] and True not in self.checkpoints
+        is_all_joined = self.joins and not self.has_torch_grad
+        self.has_poison = keeps_none and is_all_joined and choose.chance(0.4)
+
+    def some_ranks(self) -> Ranks:
+        return self.choose.some_of(self.ranks, 0.5) or self.ranks[:1]
+
+    def by_rank(self, draw: Callable[[], T]) -> tuple[T, ...]:
+        if self.ranks_differ and self.choose.chance(0.6):
+            return tuple(draw() for _ in self.ranks)
+        return (draw(),) * len(self.ranks)
+
+
+class _StepWriter:
+    """Writes the statements of one step.
+
+    Attributes:
+        finite: The variables that a loss may use.
+        poisoned: The variables that only lead to unused results.
+        owed: The variables that the losses of all ranks must use, because no join covers them.
+        in_flight: The calls that no rank has waited for, and the list that their targets will join.
+    """
+
+    def __init__(self, features: _Features) -> None:
+        self.features = features
+        self.choose = features.choose
+        self.body: list[Statement] = []
+        self.finite = list(LEAVES)
+        self.poisoned: list[str] = []
+        self.owed: list[str] = []
+        self.grad_inputs = list(LEAVES)
+        self.in_flight: list[Call] = []
+        self.enclosing: list[bool] = []  # For each open checkpoint, whether it is reentrant.
+        self.has_reentrant = False
+
+    def write(self, before: Ending | None) -> Step:
+        """Write a step, given the ending of the step that follows."""
+        features, choose = self.features, self.choose
+        self.statements(most=4)
+        # A reentrant checkpoint supports only backward().
+        for probability in (0.9, 0.5, 0.4):
+            if features.has_grad and not self.has_reentrant and choose.chance(probability):
+                self.grad()
+                if choose.chance(0.5):
+                    self.statements(most=2)
+        self.wait(choose.some_of(self.in_flight, 0.85))
+        output = self.output()
+
+        endings: list[Ending] = ["backward"] * 3
+        if not features.uses_ddp and not self.has_reentrant and not self.in_flight:
+            endings.append("exchange.grad")
+        is_closed = features.joins or "exchange" not in features.apis
+        if before == "backward" and is_closed and not features.uses_ddp:
+            endings.append("backward after the next step")
+        if before is not None:
+            endings.append("no backward")
+        ending = choose.one_of(endings)
+        joins = features.joins and ending.startswith("backward")
+        # What a step leaves on the token chain becomes a part of the next backward pass.
+        may_leave = features.joins and not self.owed and not features.has_torch_grad
+        logs_loss = may_leave and ending in ("backward", "no backward") and choose.chance(0.25)
+        is_marked = choose.chance(0.4) or (ending == "no backward" and not may_leave)
+        return Step(self.body, output, joins, ending, logs_loss, is_marked)
+
+    def statements(self, most: int) -> None:
+        for _ in range(most):
+            if self.features.checkpoints and self.choose.chance(0.1 if self.enclosing else 0.5):
+                self.checkpoint()
+            else:
+                self.call()
+            self.wait(self.choose.some_of(self.in_flight, 0.4))
+            if not self.choose.chance(0.65):
+                break
+
+    # ---- local computation -----------------------------------------------------------------------
+
+    def compute(self, expressions: tuple[Expression, ...]) -> str:
+        target = next(self.features.names)
+        self.body.append(Compute(target, expressions))
+        return target
+
+    def recent(self, names: Sequence[str]) -> str:
+        """Prefer the latest variable, so that the calls form chains."""
+        return self.choose.one_of(names) if self.choose.chance(0.5) else names[-1]
+
+    def operand(self) -> str:
+        """Return an input for a call."""
+        features, choose = self.features, self.choose
+        if not choose.chance(0.6):
+            return self.recent(self.finite)
+        is_poisoned = features.has_poison and choose.chance(0.35)
+        functions = [*POISONS, *FINITE] if is_poisoned else list(FINITE)
+        names = self.finite + self.poisoned if is_poisoned else self.finite
+        # Such a variable requires grad in both interpreters, as the state of a rollout does.
+        is_state = features.has_grad and not is_poisoned and choose.chance(0.3)
+
+        def expression() -> Expression:
+            if is_state:
+                return Expression("sin", (self.recent(names), ALWAYS_TRAINED))
+            return Expression(choose.one_of(functions), (self.recent(names), *self.few(names)))
+
+        target = self.compute(features.by_rank(expression))
+        if is_poisoned:
+            self.poisoned.append(target)
+        if is_state:
+            self.grad_inputs.append(target)
+        return target
+
+    def few(self, names: Sequence[str]) -> list[str]:
+        return [self.choose.one_of(names)] if self.choose.chance(0.3) else []
+
+    def output(self) -> str:
+        """Return a variable for a loss."""
+        features = self.features
+        required = [] if features.breaks in (Limit.UNUSED, Limit.CHECKPOINT, Limit.CONSTANT_INPUTS, Limit.TORCH_GRAD) else list(self.owed)
+        if features.uses_ddp:  # DDP needs a backward pass on every rank.
+            required.append(ALWAYS_TRAINED)
+        optional = [name for name in self.finite if name not in (*required, *LEAVES)]
+
+        def expression() -> Expression:
+            chosen = [*self.choose.some_of(optional, 0.6), *self.few(LEAVES)]
+            return Expression("sin", (*required, *chosen))
+
+        return self.compute(features.by_rank(expression))
+
+    # ---- calls -----------------------------------------------------------------------------------
+
+    def is_joined(self, api: str) -> bool:
+        """Return whether every backward pass reaches a call, even if its result is unused."""
+        features = self.features
+        is_chained = api == "exchange" and not any(self.enclosing)
+        return is_chained and features.joins and not features.has_torch_grad
+
+    def grid(self, api: str) -> Grid:
+        size = len(self.features.ranks)
+        shape: tuple[int, ...] = (size,)
+        if api == "exchange" and self.choose.chance(0.6 if size == 4 else 0.15):
+            shape = (2, size // 2) if size % 2 == 0 else (1, size)
+        periodic = tuple(not self.choose.chance(0.5) for _ in shape)
+        return Grid(shape, periodic, self.choose.one_of(range(len(shape))))
+
+    def operation(self, api: str) -> Operation:
+        features, choose = self.features, self.choose
+        earlier = [x.operation for x in self.body if isinstance(x, Call) and x.api == api]
+        if earlier and choose.chance(0.4 if features.breaks else 0.15):
+            return earlier[-1]  # Equal calls are the easiest to confuse.
+        kinds = [kind for kind in KINDS if api in kind.apis]
+        if features.has_async and choose.chance(0.5):
+            kinds = [kind for kind in kinds if kind.has_async]
+        if features.ranks_differ or features.breaks:
+            kinds = [kind for kind in kinds if kind is not SameLoss]
+        operation = choose.one_of(kinds).draw(choose, self.grid(api))
+        may_only_send = self.is_joined(api) and not features.needs_equal_graphs
+        lacks_join = operation.needs_join(api) and not may_only_send
+        lacks_reference = features.has_grad and not operation.is_plain_autograd()
+        if lacks_reference or (lacks_join and features.breaks not in (Limit.UNUSED, Limit.CHECKPOINT)):
+            return Shift.draw(choose, operation.grid)
+        return operation
+
+    def call(self) -> None:
+        features, choose = self.features, self.choose
+        api = choose.one_of(features.apis)
+        operation = self.operation(api)
+        inputs = [self.operand()]
+        takes_pytree = operation.takes == "pytree" and api == "exchange"
+        if operation.takes == "pair" or (takes_pytree and choose.chance(0.4)):
+            inputs.append(self.operand())
+        targets = tuple(next(features.names) for _ in inputs)
+
+        # Without a join, any one result leads to the call, but only the last block to all hops.
+        options = ["all", *KEPT]
+        if not self.is_joined(api):
+            options = ["all", "last"] if isinstance(operation, RingPass) else ["all", "last", "first"]
+        kept = features.by_rank(lambda: choose.one_of(options) if choose.chance(0.4) else "all")
+
+        no_grad = features.ranks if choose.chance(0.05) else ()
+        if features.breaks is Limit.NO_GRAD and choose.chance(0.5):
+            no_grad = features.some_ranks()
+
+        is_async = features.has_async and operation.has_async and choose.chance(0.8)
+        waits_later = is_async and choose.chance(0.75)
+        async_op = features.ranks if is_async else ()
+        if is_async and not waits_later and not operation.is_collective and choose.chance(0.5):
+            async_op = features.some_ranks()
+
+        call = Call(targets, api, operation, tuple(inputs), kept, no_grad, async_op, waits_later)
+        self.body.append(call)
+        if waits_later:
+            self.in_flight.append(call)
+        else:
+            self.assign(call)
+
+    def assign(self, call: Call) -> None:
+        """Make the targets of a complete call available."""
+        mixes_inputs = not call.operation.is_plain_autograd()
+        for target, name in zip(call.targets, call.inputs, strict=True):
+            sources = call.inputs if mixes_inputs else [name]
+            if set(sources) & set(self.poisoned):
+                self.poisoned.append(target)
+            elif self.is_joined(call.api):
+                self.finite.append(target)
+            elif call.api == "functional" and not self.enclosing and self.choose.chance(0.1):
+                pass  # No rank uses this result.
+            else:
+                self.finite.append(target)
+                self.owed.append(target)
+
+    def wait(self, calls: Sequence[Call]) -> None:
+        if not calls:
+            return
+        features, choose = self.features, self.choose
+        names = [call.targets[0] for call in choose.shuffled(calls)]
+        orders = (tuple(names),) * len(features.ranks)
+        if features.breaks is Limit.WAITS or all(x.no_grad == features.ranks for x in calls):
+            orders = tuple(tuple(choose.shuffled(names)) for _ in features.ranks)
+        self.body.append(Wait(orders))
+        for call in list(calls):
+            self.in_flight.remove(call)
+            self.assign(call)
+
+    # ---- checkpoints and gradients ---------------------------------------------------------------
+
+    def checkpoint(self) -> None:
+        features, choose = self.features, self.choose
+        reentrant = not self.enclosing and choose.one_of(features.checkpoints)
+        self.has_reentrant |= reentrant
+        outer_body, self.body = self.body, []
+        num_owed = len(self.owed)
+        is_sealed = reentrant and features.breaks is not Limit.PENDING
+        outside: list[Call] = []
+        if is_sealed:
+            outside, self.in_flight = self.in_flight, []
+
+        self.enclosing.append(reentrant)
+        communicates = not choose.chance(0.15)
+        if communicates:
+            self.statements(most=2)
+        else:
+            self.wait(choose.some_of(self.in_flight, 0.5))
+        if is_sealed:
+            self.wait(self.in_flight)
+            self.in_flight = outside
+        calls = [x for x in flattened(self.body) if isinstance(x, Call)]
+        is_joined = not reentrant and all(self.is_joined(call.api) for call in calls)
+        self.enclosing.pop()
+
+        # Without a join, a trained layer at the end makes all ranks recompute the whole block.
+        needs_layer = not is_joined or not communicates
+        if features.breaks is Limit.CONSTANT_INPUTS or (features.breaks is Limit.UNUSED and not reentrant):
+            needs_layer = choose.chance(0.3)
+        if needs_layer:
+            layer = Expression("sin", (ALWAYS_TRAINED, self.finite[-1], *self.owed[num_owed:]))
+            self.finite.append(self.compute((layer,) * len(features.ranks)))
+            if not is_joined:
+                self.owed[num_owed:] = self.finite[-1:]
+
+        may_differ = features.breaks is Limit.CHECKPOINT or not communicates
+        ranks = features.some_ranks() if may_differ else features.ranks
+        outer_body.append(Checkpoint(self.body, reentrant, ranks))
+        self.body = outer_body
+
+    def grad(self) -> None:
+        features, choose = self.features, self.choose
+        api = "torch.autograd" if features.has_torch_grad else "exchange"
+        create_graph = not choose.chance(0.15)
+        joins_output = features.joins and (not create_graph or choose.chance(0.3))
+        self.wait(self.in_flight if joins_output else choose.some_of(self.in_flight, 0.7))
+        output = self.output()
+        if joins_output:
+            self.body.append(Join(joined := next(features.names), output))
+            output = joined
+            if not create_graph or features.has_torch_grad:  # Nothing else leads to the old chain.
+                self.owed.append(output)
+        inputs = sorted({self.recent(self.grad_inputs), *self.few(self.grad_inputs)})
+        target = next(features.names)
+        self.body.append(Grad(target, api, output, tuple(inputs), create_graph))
+        self.finite.append(target)

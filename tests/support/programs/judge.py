@@ -1,0 +1,128 @@
+"""Compares what the library computes on its ranks with what plain torch computes in one process."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from unittest.mock import patch
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+import collectives
+from adapters.raw_ddp import RawDDPAdapter
+from collectives._operations import algorithms
+from collectives.errors import CollectivesError
+from collectives.testing import simulate
+
+from .operations import SameLoss
+from .program import Call, Checkpoint, Grad, Limit, Program, Trace, flattened
+from .ranks import run_on_rank
+from .reference import run_in_one_process
+
+# A program that breaks one of these limits may be silently wrong. The texts begin the entries of
+# "Wrong results without an error" in docs/troubleshooting.md.
+SILENT: dict[Limit, str] = {}
+# That list also has the entry for `_may_have_zeros`.
+ZEROS = "A gradient is zero instead of `None`"
+
+_THRESHOLDS = {"direct": {}, "ring": {"MAX_DIRECT_BYTES": 0}, "doubling": {"MAX_DIRECT_RANKS": 1}}
+
+
+def check_simulated(program: Program) -> str:
+    """Run a program on simulated ranks, and return its outcome, or raise if that is not allowed."""
+    expected = run_in_one_process(program)
+    with _settings(program) as caught:
+        try:
+            found = simulate(program.size, run_on_rank, program, seed=program.schedule)
+        except (CollectivesError, RuntimeError):
+            if program.breaks is None:
+                raise
+            return "raises"
+    difference = next(_differences(program, found, expected), None)
+    if program.breaks is None:
+        assert not caught, caught[0].message
+    if difference is None:
+        return "exact"
+    if any(Path(w.filename).is_relative_to(collectives.__path__[0]) for w in caught):
+        return "warns"
+    assert program.breaks in SILENT, difference
+    return "silently wrong, as documented"
+
+
+def check_on_real_rank(programs: Sequence[Program]) -> None:
+    """Run correct programs on this rank of the default group, or in a process without a group."""
+    host_group = dist.new_group(backend="gloo") if dist.is_initialized() else None
+    for program in programs:
+        try:
+            with _settings(program) as caught:
+                found = [run_on_rank(RawDDPAdapter(), program)] * program.size
+            if host_group is not None:
+                dist.all_gather_object(found, found[0], host_group)
+            assert not caught, caught[0].message
+            difference = next(_differences(program, found, run_in_one_process(program)), None)
+            assert difference is None, difference
+        except Exception as error:
+            raise AssertionError(f"this program has failed:\n{program}\n\n{program!r}") from error
+
+
+@contextmanager
+def _settings(program: Program) -> Iterator[list[warnings.WarningMessage]]:
+    thresholds = patch.dict(vars(algorithms), _THRESHOLDS[program.algorithm])
+    with thresholds, warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always", UserWarning)
+        yield caught
+
+
+def _differences(program: Program, found: list[Trace], expected: list[Trace]) -> Iterator[str]:
+    may_have_zeros = _may_have_zeros(program)
+    for rank, (own, right) in enumerate(zip(found, expected, strict=True)):
+        for name, gradient in right.gradients.items():
+            pair = [own.gradients[name], gradient]
+            if may_have_zeros and all(x is None or not x.any() for x in pair):
+                continue
+            if not _is_close(*pair, equal_nan=False):
+                yield f"{name} on rank {rank} is\n{pair[0]}\ninstead of\n{gradient}"
+        for name, results in own.results.items():
+            references = right.results[name]
+            if len(results) != len(references) or not all(map(_is_close, results, references)):
+                yield f"the results for {name} on rank {rank} are\n{results}\ninstead of\n{references}"
+    if program.breaks is None:
+        yield from _wrong_flags(program, found, expected)
+
+
+def _is_close(x: Tensor | None, y: Tensor | None, *, equal_nan: bool = True) -> bool:
+    if x is None or y is None:
+        return x is y
+    return x.shape == y.shape and torch.allclose(x, y, rtol=1e-10, atol=1e-12, equal_nan=equal_nan)
+
+
+def _may_have_zeros(program: Program) -> bool:
+    """Return whether a gradient may be zero where one process has ``None``."""
+    statements = program.statements
+    calls = [x for x in statements if isinstance(x, Call)]
+    creates_graph = any(isinstance(x, Grad) and x.create_graph for x in statements)
+    return (
+        any(isinstance(x, Checkpoint) and x.reentrant for x in statements)
+        or any(isinstance(call.operation, SameLoss) for call in calls)
+        or (creates_graph and any(call.api == "functional" for call in calls))
+    )
+
+
+def _wrong_flags(program: Program, found: list[Trace], expected: list[Trace]) -> Iterator[str]:
+    """Check that constants stay constants, and that a collective marks what one process marks."""
+    blocks = [x for x in program.statements if isinstance(x, Checkpoint) and x.reentrant]
+    without_graph = list(flattened(blocks))
+    for call in program.statements:
+        if not isinstance(call, Call) or call in without_graph:
+            continue
+        for target in found[0].flags.keys() & call.targets:
+            inputs, results = zip(*(trace.flags[target] for trace in found), strict=True)
+            right_inputs, right = zip(*(trace.flags[target] for trace in expected), strict=True)
+            if call.operation.is_plain_autograd() and not any(inputs) and any(map(any, results)):
+                yield f"the input for {target} is a constant, but requires_grad is {results}"
+            if call.operation.is_collective and inputs == right_inputs and results != right:
+                yield f"for {target}, requires_grad is {results} instead of {right}"

@@ -1,0 +1,91 @@
+"""The arithmetic that a rank does by itself. Every variable of a program is a matrix of ``SHAPE``.
+
+The functions damp their values, because the rounding of huge gradients would look like a fault.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import NamedTuple
+
+import torch
+from torch import Tensor, nn
+
+ROWS, COLUMNS = SHAPE = (4, 3)
+
+PARAMETERS = ("w", "a", "b")
+LEAVES = (*PARAMETERS, "x")  # As the positions of a force field, "x" is a leaf but no parameter.
+ALWAYS_TRAINED = "w"
+
+FINITE: dict[str, Callable[[Tensor], Tensor]] = {
+    "sin": torch.sin,
+    "identity": lambda x: x,
+    "tanh": torch.tanh,
+    "strided": lambda x: x.T.contiguous().T,
+    "detach": Tensor.detach,
+}
+# No loss uses these results. If they get a zero gradient instead of None, a leaf gets NaN.
+POISONS: dict[str, Callable[[Tensor], Tensor]] = {
+    "nan": lambda x: x * torch.nan,
+    "infinite_slope": lambda x: (x - x.detach()).sqrt(),
+}
+FUNCTIONS = FINITE | POISONS
+
+# Which results a rank keeps, if one input leads to several, as in a ring pass.
+KEPT = {"all": slice(None), "last": slice(-1, None), "first": slice(1), "none": slice(0)}
+
+
+class Expression(NamedTuple):
+    """A function of the mean of some variables. Without variables, the value is a constant."""
+
+    function: str
+    operands: tuple[str, ...]
+
+    def evaluate(self, variables: Mapping[str, Tensor], device: torch.device) -> Tensor:
+        first, *others = [variables[name] for name in self.operands] or [_pattern(SHAPE, device)]
+        mean = sum(others, first) / len(self.operands) if others else first
+        return FUNCTIONS[self.function](mean)
+
+    def __str__(self) -> str:
+        return f"{self.function}({', '.join(self.operands)})"
+
+
+def _pattern(shape: Sequence[int], device: torch.device, phase: int = 0) -> Tensor:
+    numbers = torch.arange(math.prod(shape), dtype=torch.float64)
+    return (numbers.square() + phase).cos().view(*shape).to(device)
+
+
+def make_leaf(name: str, seed: int, device: torch.device, *, is_trained: bool) -> Tensor:
+    x = _pattern(SHAPE, device, phase=len(LEAVES) * seed + LEAVES.index(name) + 1).clone()
+    return nn.Parameter(x, is_trained) if name in PARAMETERS else x.requires_grad_(is_trained)
+
+
+def resized(x: Tensor, shape: tuple[int, ...]) -> Tensor:
+    """Map ``x`` linearly to a shape. The result depends on all of ``x``, even if it is empty."""
+    if x.shape == shape:
+        return x
+    matrix = _pattern((math.prod(shape), x.numel()), x.device) / math.sqrt(1 + x.numel())
+    return (matrix @ x.flatten()).view(shape)
+
+
+def merge(results: Iterable[Tensor | None], rank: int, device: torch.device) -> Tensor:
+    """Make a variable of any number of results. The rank prevents near ties in a maximum."""
+    total = _pattern(SHAPE, device, phase=-rank)
+    for index, y in enumerate(results):
+        if y is not None:
+            total = total + resized(y, SHAPE) / (index + 1)
+    return total.sin()
+
+
+def loss_of(x: Tensor) -> Tensor:
+    return x.cos().sum()
+
+
+@torch.no_grad()
+def update(leaves: Iterable[Tensor]) -> None:
+    """Take a step of SGD in place, which invalidates any graph that a later pass still visits."""
+    for leaf in leaves:
+        if leaf.grad is not None:
+            leaf.sub_(leaf.grad, alpha=0.1)
+        leaf.grad = None

@@ -1,0 +1,607 @@
+"""The operations that programs call. Each class draws its arguments, and has its own reference.
+
+A row of ``tests.support.operations.OPERATIONS`` needs no class, because :class:`Row` draws it.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any, ClassVar, Literal
+
+import torch
+from torch import Tensor
+from torch.nn.functional import pad, scaled_dot_product_attention
+from typing_extensions import Self
+
+from collectives import Exchange, Graph, Mesh, Ring, functional
+from collectives.nn import ring_attention, scan_states
+from collectives.topology import Topology
+from tests.support.operations import OPERATIONS, example
+
+from .choices import Choices
+from .grid import Grid
+from .local import COLUMNS, ROWS
+
+Tensors = Sequence[Tensor]
+Sizes = tuple[int, ...]
+Pairs = tuple[tuple[int, int], ...]
+
+
+@dataclass
+class Operation(ABC):
+    """A call with all of its arguments, except for the tensors.
+
+    Args:
+        grid: The topology and the axis.
+        rows: The number of rows of each rank's inputs.
+
+    Attributes:
+        apis: Where the operation exists.
+        takes: One tensor, a pytree of one or two tensors, or two tensors with different roles.
+        has_async: Whether the operation takes ``async_op``.
+        is_collective: Whether a result requires grad exactly if it does in one process.
+    """
+
+    grid: Grid
+    rows: Sizes
+
+    apis: ClassVar[tuple[str, ...]] = ("exchange", "functional")
+    takes: ClassVar[Literal["tensor", "pytree", "pair"]] = "pytree"
+    has_async: ClassVar[bool] = False
+    is_collective: ClassVar[bool] = False
+
+    @classmethod
+    def draw(cls, choose: Choices, grid: Grid) -> Self:
+        return cls(grid, even_rows(choose, grid))
+
+    @abstractmethod
+    def call(self, api: Any, rank: int, tree: Any, **options: Any) -> Any:
+        """Call an Exchange or ``functional``. The only possible option is ``async_op``."""
+
+    def unpack(self, returned: Any) -> Sequence[Any]:
+        """Return the results of :meth:`call` as a list of pytrees like the input."""
+        return [] if returned is None else [returned]
+
+    @abstractmethod
+    def reference(self, xs: Sequence[Any], rank: int) -> Sequence[Any]:
+        """Compute that list from the tensor, or the pair of tensors, of every rank."""
+
+    def topology(self) -> Topology:
+        if len(self.grid.shape) == 1:
+            return Ring(self.grid.length, periodic=self.grid.wraps)
+        return Mesh(self.grid.shape, periodic=self.grid.periodic)
+
+    def input_shape(self, rank: int) -> tuple[int, ...]:
+        return (self.rows[rank], COLUMNS)
+
+    def needs_join(self, api: str) -> bool:
+        """Return whether a rank may send something that none of its results leads back to."""
+        return False
+
+    def is_plain_autograd(self) -> bool:
+        """Return whether constants stay constants, and second derivatives have a reference."""
+        return True
+
+    def where(self, api: Any) -> dict[str, Any]:
+        """Return the arguments that select the grid."""
+        if api is functional:
+            return {} if self.is_collective else {"periodic": self.grid.wraps}
+        return {"axis": self.grid.axis} if len(self.grid.shape) > 1 else {}
+
+    @property
+    def shapes(self) -> str:
+        return "same" if len(set(self.rows)) == 1 else "discover"
+
+
+def even_rows(choose: Choices, grid: Grid) -> Sizes:
+    return (choose.one_of([ROWS, ROWS, ROWS, 2 * grid.length, 1, 0]),) * len(grid.ranks)
+
+
+def any_rows(choose: Choices, grid: Grid) -> Sizes:
+    if choose.chance(0.35):
+        return tuple(choose.one_of(range(ROWS, -1, -1)) for _ in grid.ranks)
+    return even_rows(choose, grid)
+
+
+def arriving(xs: Tensors, source: int | None, rank: int) -> Tensor:
+    return torch.zeros_like(xs[rank]) if source is None else xs[source]
+
+
+# ---- neighbors -----------------------------------------------------------------------------------
+
+
+@dataclass
+class Shift(Operation):
+    offset: int
+
+    has_async = True
+
+    @classmethod
+    def draw(cls, choose: Choices, grid: Grid) -> Self:
+        return cls(grid, any_rows(choose, grid), choose.one_of([1, 1, 1, -1, 2, -2, 0, 6]))
+
+    def call(self, api: Any, rank: int, tree: Any, **options: Any) -> Any:
+        return api.shift(tree, self.offset, shapes=self.shapes, **self.where(api), **options)
+
+    def reference(self, xs: Tensors, rank: int) -> Tensors:
+        return [arriving(xs, self.grid.source(rank, self.offset), rank)]
+
+
+@dataclass
+class Permute(Operation):
+    pairs: Pairs
+
+    has_async = True
+
+    @classmethod
+    def draw(cls, choose: Choices, grid: Grid) -> Self:
+        pairs = list(enumerate(choose.shuffled(grid.ranks[::-1])))
+        return cls(grid, any_rows(choose, grid), choose.some_of(pairs, 0.7))
+
+    def call(self, api: Any, rank: int, tree: Any, **options: Any) -> Any:
+        return api.permute(tree, self.pairs, shapes=self.shapes, **options)
+
+    def reference(self, xs: Tensors, rank: int) -> Tensors:
+        sources = {destination: source for source, destination in self.pairs}
+        return [arriving(xs, sources.get(rank), rank)]
+
+
+class ExchangeOne(Operation):
+    """The same input goes to both neighbors."""
+
+    has_async = True
+
+    @classmethod
+    def draw(cls, choose: Choices, grid: Grid) -> Self:
+        return cls(grid, any_rows(choose, grid))
+
+    def call(self, api: Any, rank: int, tree: Any, **options: Any) -> Any:
+        options |= self.where(api)
+        return api.exchange(to_left=tree, to_right=tree, shapes=self.shapes, **options)
+
+    def unpack(self, returned: Any) -> Sequence[Any]:
+        return list(returned)
+
+    def reference(self, xs: Tensors, rank: int) -> Tensors:
+        return [arriving(xs, self.grid.source(rank, offset), rank) for offset in (1, -1)]
+
+
+class ExchangeTwo(Operation):
+    """The first input goes to the right, and the second input to the left."""
+
+    takes = "pair"
+    has_async = True
+
+    def call(self, api: Any, rank: int, tree: Any, **options: Any) -> Any:
+        return api.exchange(to_right=tree[0], to_left=tree[1], **self.where(api), **options)
+
+    def reference(self, xs: Sequence[Tensors], rank: int) -> Sequence[Tensors]:
+        to_right, to_left = zip(*xs, strict=True)
+        from_left = arriving(to_right, self.grid.source(rank, 1), rank)
+        from_right = arriving(to_left, self.grid.source(rank, -1), rank)
+        return [(from_left, from_right)]
+
+
+class RingPass(Operation):
+    apis = ("exchange",)
+
+    @classmethod
+    def draw(cls, choose: Choices, grid: Grid) -> Self:
+        return cls(grid, any_rows(choose, grid))
+
+    def call(self, api: Any, rank: int, tree: Any, **options: Any) -> Any:
+        return api.ring_pass(tree, shapes=self.shapes, **self.where(api))
+
+    def unpack(self, returned: Any) -> Sequence[Any]:
+        return [block for _, block in returned]
+
+    def reference(self, xs: Tensors, rank: int) -> Tensors:
+        sources = [self.grid.source(rank, hop) for hop in range(self.grid.length)]
+        return [xs[source] for source in sources if source is not None]
+
+    def needs_join(self, api: str) -> bool:
+        return not self.grid.wraps  # A rank forwards the last block that it sees.
+
+
+@dataclass
+class Neighborhood(Operation):
+    """A neighborhood collective on the grid or, if there are ``edges``, on a graph."""
+
+    kind: str
+    edges: Pairs
+
+    apis = ("exchange",)
+
+    @classmethod
+    def draw(cls, choose: Choices, grid: Grid) -> Self:
+        kind = choose.one_of(["allgather", "alltoall", "allreduce"])
+        pairs = [(a, b) for a in grid.ranks for b in grid.ranks if a != b]
+        count = choose.one_of([0, 0, 0, 1, 3, 6]) if pairs else 0
+        edges = tuple(choose.one_of(pairs) for _ in range(count))
+        return cls(grid, even_rows(choose, grid), kind, edges)
+
+    def topology(self) -> Topology:
+        return Graph(len(self.grid.ranks), self.edges) if self.edges else super().topology()
+
+    def sources(self, rank: int) -> list[int | None]:
+        if self.edges:
+            return [source for source, destination in self.edges if destination == rank]
+        axes = map(self.grid.along, range(len(self.grid.shape)))
+        return [axis.source(rank, offset) for axis in axes for offset in (1, -1)]
+
+    def call(self, api: Any, rank: int, tree: Any, **options: Any) -> Any:
+        incoming = len(self.sources(rank))
+        if self.kind == "allgather":
+            return api.neighbor_allgather(tree)
+        if self.kind == "allreduce":
+            floats = tree if isinstance(tree, Tensor) else tree[::2]
+            return [api.neighbor_allreduce(floats, [0.5] * (1 + incoming))]
+        outgoing = sum(source == rank for source, _ in self.edges) if self.edges else incoming
+        return api.neighbor_alltoall([tree] * outgoing, like=[tree] * incoming)
+
+    def unpack(self, returned: Any) -> Sequence[Any]:
+        return list(returned)
+
+    def reference(self, xs: Tensors, rank: int) -> Tensors:
+        received = [arriving(xs, source, rank) for source in self.sources(rank)]
+        return [sum(received, xs[rank]) / 2] if self.kind == "allreduce" else received
+
+    def needs_join(self, api: str) -> bool:
+        return bool(self.edges)
+
+
+# ---- halos ---------------------------------------------------------------------------------------
+
+
+@dataclass
+class HaloExchange(Operation):
+    """Dimension i of the tiles is split along ``axes[i]``."""
+
+    axes: Sizes
+    width: tuple[int, int]
+    mode: str
+
+    takes = "tensor"
+    method: ClassVar[str] = "halo_exchange"
+
+    @classmethod
+    def draw(cls, choose: Choices, grid: Grid) -> Self:
+        has_corners = len(grid.shape) == 2 and choose.chance(0.5)
+        axes = (grid.axis, 1 - grid.axis) if has_corners else (grid.axis,)
+        heights = [choose.one_of([ROWS, 3]) for _ in range(grid.length)]
+        rows = tuple(heights[grid.position(rank)] for rank in grid.ranks)
+        width = choose.one_of([(1, 1), (1, 0), (0, 2), (2, 1), (2, 2)])
+        has_walls = not all(grid.periodic[axis] for axis in axes)
+        mode = choose.one_of(["zeros", "replicate", "reflect"]) if has_walls else "zeros"
+        return cls(grid, rows, axes, width, mode)
+
+    def call(self, api: Any, rank: int, tree: Any, **options: Any) -> Any:
+        method = getattr(api, self.method)
+        if api is functional:
+            return method(tree, 0, self.width, "circular" if self.grid.wraps else self.mode)
+        return method(tree, dict(enumerate(self.axes)), self.width, self.mode)
+
+    def reference(self, xs: Tensors, rank: int) -> Tensors:
+        for dim, axis in enumerate(self.axes):
+            tiles = [x.transpose(0, dim) for x in xs]
+            padded = [self.pad_rows(tiles, self.grid.along(axis), r) for r in self.grid.ranks]
+            xs = [x.transpose(0, dim) for x in padded]
+        return [xs[rank]]
+
+    def pad_alone(self, x: Tensor) -> Tensor:
+        return pad(x.T, self.width, "constant" if self.mode == "zeros" else self.mode).T
+
+    def pad_rows(self, xs: Tensors, grid: Grid, rank: int) -> Tensor:
+        before, after = self.width
+        front, _, back = self.pad_alone(xs[rank]).split([before, len(xs[rank]), after])
+        if (left := grid.source(rank, 1)) is not None:
+            front = xs[left][len(xs[left]) - before :]
+        if (right := grid.source(rank, -1)) is not None:
+            back = xs[right][:after]
+        return torch.cat([front, xs[rank], back])
+
+
+class HaloReduce(HaloExchange):
+    method = "halo_reduce"
+
+    def input_shape(self, rank: int) -> tuple[int, ...]:
+        halo = sum(self.width)
+        return (self.rows[rank] + halo, COLUMNS + halo * (len(self.axes) - 1))
+
+    def reference(self, xs: Tensors, rank: int) -> Tensors:
+        """Take the adjoint of the halo exchange, as autograd computes it."""
+        records = torch.is_grad_enabled()
+        with torch.enable_grad():
+            tiles = [xs[0].new_zeros(rows, COLUMNS) for rows in self.rows]
+            tiles[rank].requires_grad_()
+            padded = [HaloExchange.reference(self, tiles, r)[0] for r in self.grid.ranks]
+        near = [r for r in self.grid.ranks if padded[r].requires_grad]
+        outputs = [padded[r] for r in near]
+        return torch.autograd.grad(outputs, tiles[rank], [xs[r] for r in near], create_graph=records)
+
+
+# ---- collectives ---------------------------------------------------------------------------------
+
+REDUCTIONS: dict[str, Any] = {
+    "sum": torch.sum,
+    "mean": torch.mean,
+    "max": torch.amax,
+    "min": torch.amin,
+}
+
+
+def split(x: Tensor, sizes: Sizes | None, count: int) -> Tensors:
+    return x.tensor_split(count) if sizes is None else x.split(list(sizes))
+
+
+@dataclass
+class AllGather(Operation):
+    knows_sizes: bool
+
+    has_async = True
+    is_collective = True
+
+    @classmethod
+    def draw(cls, choose: Choices, grid: Grid) -> Self:
+        return cls(grid, any_rows(choose, grid), choose.chance(0.4))
+
+    def call(self, api: Any, rank: int, tree: Any, **options: Any) -> Any:
+        sizes = self.grid.line(self.rows, rank) if self.knows_sizes else None
+        return api.all_gather(tree, sizes=sizes, **self.where(api), **options)
+
+    def reference(self, xs: Tensors, rank: int) -> Tensors:
+        return [torch.cat(self.grid.line(xs, rank))]
+
+
+@dataclass
+class AllReduce(Operation):
+    op: str
+
+    has_async = True
+    is_collective = True
+
+    @classmethod
+    def draw(cls, choose: Choices, grid: Grid) -> Self:
+        return cls(grid, even_rows(choose, grid), choose.one_of(["sum", *REDUCTIONS]))
+
+    def call(self, api: Any, rank: int, tree: Any, **options: Any) -> Any:
+        if self.op == "mean" and isinstance(tree, tuple):
+            tree = tree[::2]  # Integers have no mean.
+        return api.all_reduce(tree, self.op, **self.where(api), **options)
+
+    def reference(self, xs: Tensors, rank: int) -> Tensors:
+        return [REDUCTIONS[self.op](torch.stack(self.grid.line(xs, rank)), 0)]
+
+
+@dataclass
+class ReduceScatter(Operation):
+    op: str
+    sizes: Sizes | None
+
+    has_async = True
+    is_collective = True
+
+    @classmethod
+    def draw(cls, choose: Choices, grid: Grid) -> Self:
+        rows = even_rows(choose, grid)
+        sizes = choose.partition(rows[0], grid.length) if choose.chance(0.4) else None
+        return cls(grid, rows, choose.one_of(["sum", "sum", "max", "min"]), sizes)
+
+    def call(self, api: Any, rank: int, tree: Any, **options: Any) -> Any:
+        return api.reduce_scatter(tree, 0, self.op, sizes=self.sizes, **self.where(api), **options)
+
+    def reference(self, xs: Tensors, rank: int) -> Tensors:
+        total = REDUCTIONS[self.op](torch.stack(self.grid.line(xs, rank)), 0)
+        return [split(total, self.sizes, self.grid.length)[self.grid.position(rank)]]
+
+
+@dataclass
+class AllToAll(Operation):
+    """Each rank splits its rows by its own ``sizes`` or, without any, splits ``dim`` evenly."""
+
+    dim: int
+    sizes: tuple[Sizes, ...]
+    knows_sizes: bool
+
+    has_async = True
+    is_collective = True
+
+    @classmethod
+    def draw(cls, choose: Choices, grid: Grid) -> Self:
+        rows = any_rows(choose, grid)
+        if choose.chance(0.5):
+            sizes = tuple(choose.partition(total, grid.length) for total in rows)
+            return cls(grid, rows, 0, sizes, knows_sizes=choose.chance(0.4))
+        return cls(grid, rows, choose.one_of([0, 1]), (), knows_sizes=False)
+
+    def call(self, api: Any, rank: int, tree: Any, **options: Any) -> Any:
+        if self.sizes:
+            options["sizes"] = self.sizes[rank]
+        if self.knows_sizes:
+            position = self.grid.position(rank)
+            options["cat_sizes"] = [sizes[position] for sizes in self.grid.line(self.sizes, rank)]
+        return api.all_to_all(tree, self.dim, 0, **self.where(api), **options)
+
+    def reference(self, xs: Tensors, rank: int) -> Tensors:
+        parts = [x.tensor_split(self.grid.length, self.dim) for x in xs]
+        if self.sizes:
+            parts = [x.split(list(sizes)) for x, sizes in zip(xs, self.sizes, strict=True)]
+        return [torch.cat([own[self.grid.position(rank)] for own in self.grid.line(parts, rank)])]
+
+
+@dataclass
+class Broadcast(Operation):
+    """Without ``has_placeholder``, the other ranks of an Exchange pass ``None``."""
+
+    root: int
+    has_placeholder: bool
+
+    is_collective = True
+    method: ClassVar[str] = "broadcast"
+
+    @classmethod
+    def draw(cls, choose: Choices, grid: Grid) -> Self:
+        root = choose.one_of(range(grid.length))
+        return cls(grid, any_rows(choose, grid), root, has_placeholder=not choose.chance(0.3))
+
+    def call(self, api: Any, rank: int, tree: Any, **options: Any) -> Any:
+        method = getattr(api, self.method)
+        if self.has_placeholder or api is functional:
+            return method(tree, self.root, shapes=self.shapes, **self.where(api))
+        is_root = self.grid.position(rank) == self.root
+        return method(tree if is_root else None, self.root, **self.where(api))
+
+    def reference(self, xs: Tensors, rank: int) -> Tensors:
+        return [self.grid.line(xs, rank)[self.root]]
+
+    def needs_join(self, api: str) -> bool:
+        return api == "exchange" and not self.has_placeholder
+
+
+class Scatter(Broadcast):
+    method = "scatter"
+
+    def reference(self, xs: Tensors, rank: int) -> Tensors:
+        (whole,) = super().reference(xs, rank)
+        return [whole.tensor_split(self.grid.length)[self.grid.position(rank)]]
+
+
+@dataclass
+class Gather(Operation):
+    root: int
+
+    apis = ("exchange",)
+    is_collective = True
+
+    @classmethod
+    def draw(cls, choose: Choices, grid: Grid) -> Self:
+        return cls(grid, any_rows(choose, grid), choose.one_of(range(grid.length)))
+
+    def call(self, api: Any, rank: int, tree: Any, **options: Any) -> Any:
+        return api.gather(tree, self.root, shapes=self.shapes, **self.where(api))
+
+    def reference(self, xs: Tensors, rank: int) -> Tensors:
+        is_root = self.grid.position(rank) == self.root
+        return [torch.cat(self.grid.line(xs, rank))] if is_root else []
+
+    def needs_join(self, api: str) -> bool:
+        return api == "exchange"
+
+
+class GatherOrEmpty(Gather):
+    apis = ("functional",)
+
+    def reference(self, xs: Tensors, rank: int) -> Tensors:
+        return super().reference(xs, rank) or [xs[rank][:0]]
+
+
+@dataclass
+class SameLoss(Operation):
+    """Megatron's functions, whose gradients are by definition not those of the sum of the losses."""
+
+    function: str
+
+    apis = ("functional",)
+    takes = "tensor"
+
+    @classmethod
+    def draw(cls, choose: Choices, grid: Grid) -> Self:
+        function = choose.one_of(["all_reduce", "all_gather", "sum_gradient", "split"])
+        return cls(grid, even_rows(choose, grid), function)
+
+    def call(self, api: Any, rank: int, tree: Any, **options: Any) -> Any:
+        if self.function.startswith("all_"):
+            options["same_loss"] = True
+        return getattr(api, self.function)(tree, **options)
+
+    def reference(self, xs: Tensors, rank: int) -> Tensors:
+        only_own = [x if r == rank else x.detach() for r, x in enumerate(xs)]
+        shared = sum([x - x.detach() for x in xs], xs[rank].detach())
+        results = {
+            "all_reduce": torch.stack(only_own).sum(0),
+            "all_gather": torch.cat(only_own),
+            "sum_gradient": shared,
+            "split": shared.tensor_split(len(xs))[rank],
+        }
+        return [results[self.function]]
+
+    def is_plain_autograd(self) -> bool:
+        return False
+
+
+# ---- layers, and the table of all operations -----------------------------------------------------
+
+
+class ScanStates(Operation):
+    apis = ("exchange",)
+    takes = "tensor"
+
+    def call(self, api: Exchange, rank: int, tree: Any, **options: Any) -> Any:
+        return scan_states(tree.sin(), tree, api, **self.where(api))
+
+    def reference(self, xs: Tensors, rank: int) -> Tensors:
+        state = torch.zeros_like(xs[rank])
+        for x in self.grid.line(xs, rank)[: self.grid.position(rank)]:
+            state = x.sin() * state + x
+        return [state]
+
+
+class RingAttention(Operation):
+    """The inputs are the queries and the keys. Both variables receive the one result."""
+
+    apis = ("exchange",)
+    takes = "pair"
+
+    @classmethod
+    def draw(cls, choose: Choices, grid: Grid) -> Self:
+        return cls(grid._replace(periodic=(True,) * len(grid.shape)), (ROWS,) * len(grid.ranks))
+
+    def call(self, api: Exchange, rank: int, tree: Any, **options: Any) -> Any:
+        query, key = (x[None, None] for x in tree)
+        return [ring_attention(query, key, key.sin(), api, **self.where(api))[0, 0]] * 2
+
+    def reference(self, xs: Sequence[Tensors], rank: int) -> Sequence[Tensors]:
+        queries, keys = zip(*xs, strict=True)
+        key = torch.cat(self.grid.line(keys, rank))
+        return [[scaled_dot_product_attention(queries[rank], key, key.sin())] * 2]
+
+    def is_plain_autograd(self) -> bool:
+        return False
+
+
+@dataclass
+class Row(Operation):
+    """A row of the table ``OPERATIONS``, which has fixed arguments and runs on a closed ring."""
+
+    name: str
+
+    apis = ("exchange",)
+    takes = "tensor"
+
+    @classmethod
+    def draw(cls, choose: Choices, grid: Grid) -> Self:
+        size = len(grid.ranks)
+        rows = (len(example(0, size)),) * size
+        return cls(Grid((size,), (True,)), rows, choose.one_of(list(OPERATIONS)))
+
+    def call(self, api: Exchange, rank: int, tree: Any, **options: Any) -> Any:
+        return OPERATIONS[self.name].call(api, tree)
+
+    def reference(self, xs: Tensors, rank: int) -> Tensors:
+        return [OPERATIONS[self.name].reference(list(xs), rank)]
+
+    def needs_join(self, api: str) -> bool:
+        return True  # The table does not say.
+
+    def is_plain_autograd(self) -> bool:
+        return self.name != "ring_attention"
+
+
+# The most common operations appear twice.
+KINDS: list[type[Operation]] = [
+    Shift, AllReduce, AllGather, Permute, ExchangeOne, ExchangeTwo, RingPass, Neighborhood,
+    HaloExchange, HaloReduce, ReduceScatter, AllToAll, Broadcast, Scatter, Gather, GatherOrEmpty,
+    SameLoss, ScanStates, RingAttention, Row, Shift, AllReduce, Neighborhood, Row,
+]  # fmt: skip

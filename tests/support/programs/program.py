@@ -1,0 +1,247 @@
+"""The description of a program. Its ``str`` is for reading, and its ``repr`` is valid Python.
+
+A variable is a name that stands for one matrix on each rank, and is assigned only once.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from enum import Enum
+from textwrap import indent
+from typing import Literal, NamedTuple
+
+import torch
+from torch import Tensor
+
+from .local import LEAVES, PARAMETERS, ROWS, Expression, make_leaf
+from .operations import Operation
+
+Names = tuple[str, ...]
+Ranks = tuple[int, ...]
+
+
+class Limit(Enum):
+    """What a program may do although the documentation forbids it."""
+
+    UNUSED = "only some ranks use a result that no join covers"
+    CHECKPOINT = "only some ranks make a call in a checkpoint"
+    NO_GRAD = "only some ranks are under no_grad"
+    WAITS = "the ranks wait in different orders"
+    PENDING = "a Pending crosses the edge of a reentrant checkpoint"
+    CONSTANT_INPUTS = "all inputs of a reentrant checkpoint are constants"
+    TORCH_GRAD = "torch.autograd.grad runs on graphs that differ"
+
+    def __repr__(self) -> str:
+        return str(self)
+
+
+def _by_rank(items: Sequence[object]) -> str:
+    ranks = defaultdict(list)
+    for rank, item in enumerate(items):
+        ranks[str(item)].append(rank)
+    if len(ranks) == 1:
+        return str(items[0])
+    return ", ".join(f"{text} on {some}" for text, some in ranks.items())
+
+
+def _block(title: str, lines: Iterable[object]) -> str:
+    return f"{title}:\n" + indent("\n".join(map(str, lines)), "    ")
+
+
+@dataclass
+class Compute:
+    """Each rank evaluates its own expression."""
+
+    target: str
+    expressions: tuple[Expression, ...]
+
+    def __str__(self) -> str:
+        return f"{self.target} = {_by_rank(self.expressions)}"
+
+
+@dataclass
+class Call:
+    """All ranks call an operation. Each input has a target, which merges its results.
+
+    Args:
+        kept: For each rank, which results enter the targets (see ``local.KEPT``).
+        no_grad: The ranks that are under ``torch.no_grad()``.
+        async_op: The ranks that pass ``async_op=True``.
+        waits_later: Whether only a :class:`Wait` assigns the targets.
+    """
+
+    targets: Names
+    api: str
+    operation: Operation
+    inputs: Names
+    kept: Names
+    no_grad: Ranks
+    async_op: Ranks
+    waits_later: bool
+
+    def __str__(self) -> str:
+        options = dict(vars(self.operation))
+        notes = [f"on {options.pop('grid')}"]
+        if set(options["rows"]) == {ROWS}:
+            del options["rows"]
+        if set(self.kept) != {"all"}:
+            notes.append(f"keeps {_by_rank(self.kept)}")
+        if self.no_grad:
+            notes.append(f"no_grad on {list(self.no_grad)}")
+        if self.async_op and not self.waits_later:
+            notes.append(f"async_op with an immediate wait on {list(self.async_op)}")
+        arguments = [*self.inputs, *(f"{name}={value!r}" for name, value in options.items())]
+        call = f"{self.api}.{type(self.operation).__name__}({', '.join(arguments)})"
+        start = "start " if self.waits_later else ""
+        return f"{start}{', '.join(self.targets)} = {call}  # {'; '.join(notes)}"
+
+
+@dataclass
+class Wait:
+    """Each rank waits for some calls, which are named by their first targets."""
+
+    orders: tuple[Names, ...]
+
+    def __str__(self) -> str:
+        return f"wait for {_by_rank([' then '.join(order) or 'nothing' for order in self.orders])}"
+
+
+@dataclass
+class Checkpoint:
+    """Some ranks run statements in an activation checkpoint, and the other ranks run them plainly."""
+
+    body: list[Statement]
+    reentrant: bool
+    ranks: Ranks
+
+    def __str__(self) -> str:
+        kind = "reentrant checkpoint" if self.reentrant else "checkpoint"
+        return _block(f"{kind} on {list(self.ranks)}", self.body)
+
+
+@dataclass
+class Join:
+    target: str
+    source: str
+
+    def __str__(self) -> str:
+        return f"{self.target} = exchange.join({self.source})"
+
+
+@dataclass
+class Grad:
+    """The target merges the gradients of the loss of ``output``. The graph is retained."""
+
+    target: str
+    api: str
+    output: str
+    inputs: Names
+    create_graph: bool
+
+    def __str__(self) -> str:
+        option = "create_graph" if self.create_graph else "retain_graph"
+        arguments = f"loss({self.output}), [{', '.join(self.inputs)}], {option}=True"
+        return f"{self.target} = {self.api}.grad({arguments})"
+
+
+Statement = Compute | Call | Wait | Checkpoint | Join | Grad
+
+
+def flattened(statements: Iterable[Statement]) -> Iterator[Statement]:
+    for statement in statements:
+        yield statement
+        if isinstance(statement, Checkpoint):
+            yield from flattened(statement.body)
+
+
+Ending = Literal["backward", "exchange.grad", "backward after the next step", "no backward"]
+GRAD_INPUTS = ("a", "x")  # Of the ending "exchange.grad". Autograd prunes the way to other leaves.
+
+
+@dataclass
+class Step:
+    """A forward pass, and what becomes of the loss of ``output``."""
+
+    body: list[Statement]
+    output: str
+    joins: bool
+    ending: Ending
+    logs_loss: bool
+    is_marked: bool
+
+    def __str__(self) -> str:
+        loss = f"exchange.join(loss({self.output}))" if self.joins else f"loss({self.output})"
+        lines = [*self.body, f"{self.ending}: {loss}"]
+        if self.logs_loss:
+            lines.append("exchange.all_reduce of that loss, without detach()")
+        if self.is_marked:
+            lines.append("exchange.mark_step()")
+        return _block("step", lines)
+
+
+@dataclass
+class Program:
+    """Some steps of training.
+
+    Args:
+        frozen: For some leaves, the ranks on which the leaf does not require grad.
+        algorithm: How collectives travel between CPUs.
+        schedule: The seed of the order in which simulated ranks take turns.
+        breaks: The limit that the program is free to break.
+    """
+
+    size: int
+    frozen: dict[str, Ranks]
+    steps: list[Step]
+    algorithm: str
+    schedule: int
+    uses_ddp: bool
+    breaks: Limit | None
+
+    @property
+    def statements(self) -> list[Statement]:
+        return [statement for step in self.steps for statement in flattened(step.body)]
+
+    def make_leaves(self, rank: int, device: torch.device) -> dict[str, Tensor]:
+        leaves = {}
+        for name in LEAVES:
+            seed = 0 if self.uses_ddp and name in PARAMETERS else rank
+            is_trained = rank not in self.frozen.get(name, ())
+            leaves[name] = make_leaf(name, seed, device, is_trained=is_trained)
+        return leaves
+
+    def __str__(self) -> str:
+        notes = [f"{self.size} ranks", f"{self.algorithm} collectives"]
+        notes += [f"{leaf} is frozen on {list(ranks)}" for leaf, ranks in self.frozen.items()]
+        if self.uses_ddp:
+            notes.append("under DDP")
+        if self.breaks:
+            notes.append(f"perhaps {self.breaks.value}")
+        return "\n".join([f"# {'; '.join(notes)}", *map(str, self.steps)])
+
+
+class Flags(NamedTuple):
+    """Whether an input of a call requires grad, and whether each of its results does."""
+
+    of_input: bool
+    of_results: list[bool]
+
+
+@dataclass
+class Trace:
+    """What an interpreter has observed on one rank. The results and flags are listed by target."""
+
+    results: dict[str, list[Tensor]] = field(default_factory=dict)
+    flags: dict[str, Flags] = field(default_factory=dict)
+    gradients: dict[str, Tensor | None] = field(default_factory=dict)
+
+    def add_results(self, target: str, x: Tensor, results: Sequence[Tensor]) -> None:
+        if target not in self.results:  # A checkpoint comes here again.
+            self.results[target] = [y.detach().to("cpu", copy=True) for y in results]
+            self.flags[target] = Flags(x.requires_grad, [y.requires_grad for y in results])
+
+    def add_gradient(self, name: str, where: str, gradient: Tensor | None) -> None:
+        copy = None if gradient is None else gradient.detach().to("cpu", copy=True)
+        self.gradients[f"the gradient of {name} in {where}"] = copy
