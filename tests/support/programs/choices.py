@@ -2,13 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from itertools import pairwise
 from typing import TypeVar
 
 from hypothesis import strategies as st
 
 T = TypeVar("T")
+
+
+@st.composite
+def _unit(draw: st.DrawFn, probability: float, write: Callable[[], None]) -> bool:
+    is_written = Choices(draw).chance(probability)
+    if is_written:
+        write()
+    return is_written
 
 
 class Choices:
@@ -20,6 +28,12 @@ class Choices:
 
     def chance(self, probability: float) -> bool:
         return self.one_of(range(20)) >= 20 * (1 - probability)
+
+    def repeat(self, write: Callable[[], None], *probabilities: float) -> None:
+        """Call ``write`` until a chance fails. Hypothesis can delete each call as a whole."""
+        for probability in probabilities:
+            if not self._draw(_unit(probability, write)):
+                break
 
     def some_of(self, options: Sequence[T], probability: float) -> tuple[T, ...]:
         return tuple(option for option in options if self.chance(probability))

@@ -52,9 +52,12 @@ def programs(
         if leaf != ALWAYS_TRAINED and choose.chance(0.4):
             differs = features.ranks_differ and not uses_ddp
             frozen[leaf] = features.some_ranks() if differs else features.ranks
-    steps = [_StepWriter(features).write(before=None)]
-    while len(steps) < 3 and choose.chance(0.35):
-        steps.insert(0, _StepWriter(features).write(before=steps[0].ending))
+    steps: list[Step] = []
+
+    def prepend_step() -> None:
+        steps.insert(0, _StepWriter(features).write(before=steps[0].ending if steps else None))
+
+    choose.repeat(prepend_step, 1, features.length / 2, features.length / 2)
     algorithm = choose.one_of(["direct", "direct", "ring", "doubling"])
     return Program(size, frozen, steps, algorithm, choose.one_of(range(50)), uses_ddp, breaks)
 
@@ -68,19 +71,24 @@ class _Features:
         self.breaks = breaks
         self.uses_ddp = uses_ddp
         self.names = (f"v{number}" for number in count(1))
+        # The chance of a further statement. In a long program, one error would hide a silent fault.
+        self.length = choose.one_of([0.1, 0.5]) if breaks else 0.65
 
         self.apis = choose.one_of([["exchange"]] * 2 + [["functional"], ["exchange", "functional"]])
         self.has_async = breaks in (Limit.WAITS, Limit.PENDING) or choose.chance(0.4)
-        self.has_grad = breaks is Limit.TORCH_GRAD or (not uses_ddp and choose.chance(0.45))
+        wants_grad = not uses_ddp and choose.chance(0.2 if breaks else 0.5)
+        self.has_grad = breaks is Limit.TORCH_GRAD or wants_grad
         self.has_torch_grad = breaks is Limit.TORCH_GRAD or (self.has_grad and choose.chance(0.3))
         self.joins = "exchange" in self.apis and (self.has_grad or not choose.chance(0.2))
 
         # The possible values of use_reentrant. DDP refuses True with find_unused_parameters.
-        kinds = [[False]] if uses_ddp else [[False], [False], [True], [False, True]]
+        kinds = [[False]] if uses_ddp else [[False], [True], [False, True]]
         self.checkpoints = []
         if breaks in (Limit.PENDING, Limit.CONSTANT_INPUTS):
             self.checkpoints = [True]
-        elif breaks is Limit.CHECKPOINT or choose.chance(0.4):
+        elif self.has_grad and choose.chance(0.3):
+            self.checkpoints = [False]
+        elif breaks is Limit.CHECKPOINT or choose.chance(0.1 if self.has_grad else 0.5):
             self.checkpoints = choose.one_of(kinds)
 
         # No join covers the pass of torch.autograd.grad, or the gradients of functional.
@@ -88,6 +96,7 @@ class _Features:
             self.has_grad and "functional" in self.apis and breaks is not Limit.UNUSED
         )
         self.ranks_differ = not self.needs_equal_graphs and (bool(breaks) or choose.chance(0.75))
+        self.ignores_results = breaks not in (None, Limit.NO_GRAD, Limit.WAITS, Limit.PENDING)
         keeps_none = self.apis == ["exchange"] and True not in self.checkpoints
         is_all_joined = self.joins and not self.has_torch_grad
         self.has_poison = keeps_none and is_all_joined and choose.chance(0.4)
@@ -108,7 +117,8 @@ class _StepWriter:
         finite: The variables that a loss may use.
         poisoned: The variables that only lead to unused results.
         owed: The variables that the losses of all ranks must use, because no join covers them.
-        in_flight: The calls that no rank has waited for, and the list that their targets will join.
+        in_flight: The calls that no rank has waited for, in the order of their starts.
+        needs_backward: Whether a checkpoint is right only in a backward pass without ``inputs``.
     """
 
     def __init__(self, features: _Features) -> None:
@@ -121,23 +131,19 @@ class _StepWriter:
         self.grad_inputs = list(LEAVES)
         self.in_flight: list[Call] = []
         self.enclosing: list[bool] = []  # For each open checkpoint, whether it is reentrant.
-        self.has_reentrant = False
+        self.needs_backward = False
 
     def write(self, before: Ending | None) -> Step:
         """Write a step, given the ending of the step that follows."""
         features, choose = self.features, self.choose
         self.statements(most=4)
-        # A reentrant checkpoint supports only backward().
-        for probability in (0.9, 0.5, 0.4):
-            if features.has_grad and not self.has_reentrant and choose.chance(probability):
-                self.grad()
-                if choose.chance(0.5):
-                    self.statements(most=2)
+        if features.has_grad:
+            choose.repeat(self.grad, 0.9, features.length * 0.8, features.length * 0.6)
         self.wait(choose.some_of(self.in_flight, 0.85))
         output = self.output()
 
         endings: list[Ending] = ["backward"] * 3
-        if not features.uses_ddp and not self.has_reentrant and not self.in_flight:
+        if not features.uses_ddp and not self.needs_backward and not self.in_flight:
             endings.append("exchange.grad")
         is_closed = features.joins or "exchange" not in features.apis
         if before == "backward" and is_closed and not features.uses_ddp:
@@ -153,14 +159,15 @@ class _StepWriter:
         return Step(self.body, output, joins, ending, logs_loss, is_marked)
 
     def statements(self, most: int) -> None:
-        for _ in range(most):
-            if self.features.checkpoints and self.choose.chance(0.1 if self.enclosing else 0.5):
-                self.checkpoint()
-            else:
-                self.call()
-            self.wait(self.choose.some_of(self.in_flight, 0.4))
-            if not self.choose.chance(0.65):
-                break
+        self.choose.repeat(self.statement, 1, *[self.features.length] * (most - 1))
+
+    def statement(self) -> None:
+        usual = 0.8 if self.features.breaks else 0.5
+        if self.features.checkpoints and self.choose.chance(0.1 if self.enclosing else usual):
+            self.checkpoint()
+        else:
+            self.call()
+        self.wait(self.choose.some_of(self.in_flight, 0.4))
 
     # ---- local computation -----------------------------------------------------------------------
 
@@ -202,12 +209,14 @@ class _StepWriter:
     def output(self) -> str:
         """Return a variable for a loss."""
         features = self.features
-        required = [] if features.breaks in (Limit.UNUSED, Limit.CHECKPOINT, Limit.CONSTANT_INPUTS, Limit.TORCH_GRAD) else list(self.owed)
+        required = [] if features.ignores_results else list(self.owed)
         if features.uses_ddp:  # DDP needs a backward pass on every rank.
             required.append(ALWAYS_TRAINED)
         optional = [name for name in self.finite if name not in (*required, *LEAVES)]
 
         def expression() -> Expression:
+            if self.choose.chance(0.15):  # As on an early stage of a pipeline.
+                return Expression("sin", tuple(required))
             chosen = [*self.choose.some_of(optional, 0.6), *self.few(LEAVES)]
             return Expression("sin", (*required, *chosen))
 
@@ -243,7 +252,7 @@ class _StepWriter:
         may_only_send = self.is_joined(api) and not features.needs_equal_graphs
         lacks_join = operation.needs_join(api) and not may_only_send
         lacks_reference = features.has_grad and not operation.is_plain_autograd()
-        if lacks_reference or (lacks_join and features.breaks not in (Limit.UNUSED, Limit.CHECKPOINT)):
+        if lacks_reference or (lacks_join and not features.ignores_results):
             return Shift.draw(choose, operation.grid)
         return operation
 
@@ -282,6 +291,8 @@ class _StepWriter:
 
     def assign(self, call: Call) -> None:
         """Make the targets of a complete call available."""
+        if call.api == "functional" and not self.enclosing and self.choose.chance(0.1):
+            return  # No rank uses the results.
         mixes_inputs = not call.operation.is_plain_autograd()
         for target, name in zip(call.targets, call.inputs, strict=True):
             sources = call.inputs if mixes_inputs else [name]
@@ -289,8 +300,6 @@ class _StepWriter:
                 self.poisoned.append(target)
             elif self.is_joined(call.api):
                 self.finite.append(target)
-            elif call.api == "functional" and not self.enclosing and self.choose.chance(0.1):
-                pass  # No rank uses this result.
             else:
                 self.finite.append(target)
                 self.owed.append(target)
@@ -313,7 +322,6 @@ class _StepWriter:
     def checkpoint(self) -> None:
         features, choose = self.features, self.choose
         reentrant = not self.enclosing and choose.one_of(features.checkpoints)
-        self.has_reentrant |= reentrant
         outer_body, self.body = self.body, []
         num_owed = len(self.owed)
         is_sealed = reentrant and features.breaks is not Limit.PENDING
@@ -333,10 +341,11 @@ class _StepWriter:
         calls = [x for x in flattened(self.body) if isinstance(x, Call)]
         is_joined = not reentrant and all(self.is_joined(call.api) for call in calls)
         self.enclosing.pop()
+        self.needs_backward |= reentrant or (features.ranks_differ and not is_joined)
 
         # Without a join, a trained layer at the end makes all ranks recompute the whole block.
         needs_layer = not is_joined or not communicates
-        if features.breaks is Limit.CONSTANT_INPUTS or (features.breaks is Limit.UNUSED and not reentrant):
+        if features.breaks is (Limit.CONSTANT_INPUTS if reentrant else Limit.UNUSED):
             needs_layer = choose.chance(0.3)
         if needs_layer:
             layer = Expression("sin", (ALWAYS_TRAINED, self.finite[-1], *self.owed[num_owed:]))
@@ -351,6 +360,8 @@ class _StepWriter:
 
     def grad(self) -> None:
         features, choose = self.features, self.choose
+        if self.needs_backward:
+            return
         api = "torch.autograd" if features.has_torch_grad else "exchange"
         create_graph = not choose.chance(0.15)
         joins_output = features.joins and (not create_graph or choose.chance(0.3))
@@ -359,9 +370,18 @@ class _StepWriter:
         if joins_output:
             self.body.append(Join(joined := next(features.names), output))
             output = joined
-            if not create_graph or features.has_torch_grad:  # Nothing else leads to the old chain.
+            # The exchanges of gradients lead back to the old chain, but not to all of its nodes.
+            if not create_graph or features.has_torch_grad or features.checkpoints:
                 self.owed.append(output)
         inputs = sorted({self.recent(self.grad_inputs), *self.few(self.grad_inputs)})
         target = next(features.names)
         self.body.append(Grad(target, api, output, tuple(inputs), create_graph))
         self.finite.append(target)
+        if features.has_torch_grad and "exchange" in features.apis and not features.breaks:
+            # A gradient may be None on only some ranks, whose graphs then differ. As in a rollout,
+            # the next pass therefore ends at a new state.
+            state = Expression("sin", (target, ALWAYS_TRAINED))
+            self.grad_inputs = [self.compute((state,) * len(features.ranks))]
+            self.finite += self.grad_inputs
+        if choose.chance(0.5):
+            self.statements(most=2)

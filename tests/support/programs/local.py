@@ -6,7 +6,8 @@ The functions damp their values, because the rounding of huge gradients would lo
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
+from functools import cache
 from typing import NamedTuple
 
 import torch
@@ -51,7 +52,8 @@ class Expression(NamedTuple):
         return f"{self.function}({', '.join(self.operands)})"
 
 
-def _pattern(shape: Sequence[int], device: torch.device, phase: int = 0) -> Tensor:
+@cache
+def _pattern(shape: tuple[int, ...], device: torch.device, phase: int = 0) -> Tensor:
     numbers = torch.arange(math.prod(shape), dtype=torch.float64)
     return (numbers.square() + phase).cos().view(*shape).to(device)
 
