@@ -33,6 +33,16 @@ def cat(tensors: Sequence[Tensor], dim: int = 0) -> Tensor:
         return torch.cat(list(tensors), dim)
 
 
+def autocast_enabled(x: Tensor) -> bool:
+    """Return whether autocast applies to the device of a tensor. The meta device has none."""
+    return not x.is_meta and torch.is_autocast_enabled(x.device.type)
+
+
+def without_autocast(x: Tensor) -> torch.autocast:
+    """Return a context that disables autocast for the device of a tensor."""
+    return torch.autocast("cpu" if x.is_meta else x.device.type, enabled=False)
+
+
 def divide(x: Tensor, count: int) -> Tensor:
     """Return ``x / count``. Unlike ``/``, this saves no tensor that a backward pass would free."""
     quotient: Tensor = torch.ops.aten.div.Scalar(x, count)
