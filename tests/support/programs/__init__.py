@@ -9,6 +9,7 @@
 ``reference``   interprets a program with plain torch in one process.
 ``ranks``       interprets a program with the library on one rank.
 ``judge``       compares the two.
+``search``      runs many programs, and shrinks the first failure.
 
 A program within the library's limits must be exact, and must not warn. A program that breaks a
 limit must be exact or loud, except for ``judge.SILENT``. ``make programs`` draws new programs.

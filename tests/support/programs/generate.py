@@ -38,7 +38,7 @@ T = TypeVar("T")
 @st.composite
 def programs(
     draw: st.DrawFn,
-    sizes: Sequence[int] = (2, 1, 2, 3, 3, 4, 4, 5),
+    sizes: Sequence[int] = (2, 2, 2, 2, 1, 3, 3, 3, 3, 4, 4, 4, 5, 5),
     limits: Sequence[Limit | None] = (None,),
     uses_ddp: bool = False,
 ) -> Program:
@@ -72,7 +72,7 @@ class _Features:
         self.uses_ddp = uses_ddp
         self.names = (f"v{number}" for number in count(1))
         # The chance of a further statement. In a long program, one error would hide a silent fault.
-        self.length = choose.one_of([0.1, 0.5]) if breaks else 0.65
+        self.length = 0.65 if breaks in (None, Limit.WAITS) else choose.one_of([0.1, 0.5])
 
         self.apis = choose.one_of([["exchange"]] * 2 + [["functional"], ["exchange", "functional"]])
         self.has_async = breaks in (Limit.WAITS, Limit.PENDING) or choose.chance(0.4)
@@ -96,7 +96,9 @@ class _Features:
             self.has_grad and "functional" in self.apis and breaks is not Limit.UNUSED
         )
         self.ranks_differ = not self.needs_equal_graphs and (bool(breaks) or choose.chance(0.75))
-        self.ignores_results = breaks not in (None, Limit.NO_GRAD, Limit.WAITS, Limit.PENDING)
+        # A broken limit of checkpoints is loud if all ranks use the result, so some ranks do not.
+        hides_checkpoint = breaks in (Limit.CHECKPOINT, Limit.CONSTANT_INPUTS) and not self.has_grad
+        self.ignores_results = breaks in (Limit.UNUSED, Limit.TORCH_GRAD) or hides_checkpoint
         keeps_none = self.apis == ["exchange"] and True not in self.checkpoints
         is_all_joined = self.joins and not self.has_torch_grad
         self.has_poison = keeps_none and is_all_joined and choose.chance(0.4)
@@ -124,6 +126,7 @@ class _StepWriter:
     def __init__(self, features: _Features) -> None:
         self.features = features
         self.choose = features.choose
+        self.apis = features.apis
         self.body: list[Statement] = []
         self.finite = list(LEAVES)
         self.poisoned: list[str] = []
@@ -167,7 +170,8 @@ class _StepWriter:
             self.checkpoint()
         else:
             self.call()
-        self.wait(self.choose.some_of(self.in_flight, 0.4))
+        if self.features.breaks is not Limit.WAITS:
+            self.wait(self.choose.some_of(self.in_flight, 0.4))
 
     # ---- local computation -----------------------------------------------------------------------
 
@@ -258,7 +262,7 @@ class _StepWriter:
 
     def call(self) -> None:
         features, choose = self.features, self.choose
-        api = choose.one_of(features.apis)
+        api = choose.one_of(self.apis)
         operation = self.operation(api)
         inputs = [self.operand()]
         takes_pytree = operation.takes == "pytree" and api == "exchange"
@@ -377,11 +381,12 @@ class _StepWriter:
         target = next(features.names)
         self.body.append(Grad(target, api, output, tuple(inputs), create_graph))
         self.finite.append(target)
-        if features.has_torch_grad and "exchange" in features.apis and not features.breaks:
-            # A gradient may be None on only some ranks, whose graphs then differ. As in a rollout,
-            # the next pass therefore ends at a new state.
-            state = Expression("sin", (target, ALWAYS_TRAINED))
-            self.grad_inputs = [self.compute((state,) * len(features.ranks))]
-            self.finite += self.grad_inputs
+        # A gradient from an Exchange may be None on only some ranks, whose graphs then differ.
+        if "exchange" in self.apis and not features.breaks:
+            self.apis = ["exchange"]
+            if features.has_torch_grad:  # As in a rollout, the next pass ends at a new state.
+                state = Expression("sin", (target, ALWAYS_TRAINED))
+                self.grad_inputs = [self.compute((state,) * len(features.ranks))]
+                self.finite += self.grad_inputs
         if choose.chance(0.5):
             self.statements(most=2)

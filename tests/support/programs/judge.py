@@ -23,11 +23,13 @@ from .program import Call, Checkpoint, Grad, Limit, Program, Trace, flattened
 from .ranks import run_on_rank
 from .reference import run_in_one_process
 
-# A program that breaks one of these limits may be silently wrong. The texts begin the entries of
-# "Wrong results without an error" in docs/troubleshooting.md.
-SILENT: dict[Limit, str] = {}
-# That list also has the entry for `_may_have_zeros`.
-ZEROS = "A gradient is zero instead of `None`"
+# All that may be wrong in silence. Each text begins an entry of "Wrong results without an error"
+# in docs/troubleshooting.md.
+SKIPPED = "`torch.autograd.grad` lacks the terms of other ranks"
+OTHER_PASS = "A gradient arrives in the wrong backward pass"
+NOT_RECOMPUTED = "A reentrant checkpoint whose inputs are all constants"
+ZEROS = "A gradient is zero instead of `None`"  # See _may_have_zeros.
+SILENT = (SKIPPED, OTHER_PASS, NOT_RECOMPUTED, ZEROS)
 
 _THRESHOLDS = {"direct": {}, "ring": {"MAX_DIRECT_BYTES": 0}, "doubling": {"MAX_DIRECT_RANKS": 1}}
 
@@ -49,8 +51,20 @@ def check_simulated(program: Program) -> str:
         return "exact"
     if any(Path(w.filename).is_relative_to(collectives.__path__[0]) for w in caught):
         return "warns"
-    assert program.breaks in SILENT, difference
-    return "silently wrong, as documented"
+    excuse = _find_excuse(program, [str(warning.message) for warning in caught])
+    assert excuse is not None, difference
+    return f"wrong: {excuse}"
+
+
+def _find_excuse(program: Program, messages: Sequence[str]) -> str | None:
+    """Return the entry of ``SILENT`` that allows a wrong result."""
+    if program.breaks is Limit.TORCH_GRAD:
+        return SKIPPED
+    if program.breaks is Limit.CONSTANT_INPUTS and any("None of the inputs" in x for x in messages):
+        return NOT_RECOMPUTED
+    if program.breaks is Limit.UNUSED and any(isinstance(x, Grad) for x in program.statements):
+        return OTHER_PASS
+    return None
 
 
 def check_on_real_rank(programs: Sequence[Program]) -> None:

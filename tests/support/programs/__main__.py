@@ -1,0 +1,46 @@
+"""Runs new random programs on simulated ranks. Every third program may break a limit."""
+
+from __future__ import annotations
+
+import argparse
+import random
+from collections import Counter
+
+from tqdm import tqdm
+
+from .generate import programs
+from .judge import check_simulated
+from .program import Limit, Program
+from .search import search
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="make programs ARGS=", description=__doc__)
+    parser.add_argument("count", type=int, nargs="?", default=5000)
+    parser.add_argument("--seed", type=int, default=random.randrange(10**6))
+    options = parser.parse_args()
+    print(f'To repeat this run: make programs ARGS="{options.count} --seed {options.seed}"')
+    outcomes: Counter[str] = Counter()
+    progress = tqdm(total=options.count, unit=" programs", mininterval=2)
+
+    def check(program: Program) -> None:
+        try:
+            outcome = check_simulated(program)
+        except Exception:
+            if not progress.disable:
+                progress.close()
+                print(f"Program {progress.n + 1} has failed. Shrinking takes up to five minutes.")
+            raise
+        kind = f"perhaps {program.breaks.value}" if program.breaks else "correct"
+        outcomes[f"{kind}: {outcome}"] += 1
+        progress.update()
+
+    limits = [None] * 2 * len(Limit) + list(Limit)
+    search(programs(limits=limits), check, options.count, options.seed)
+    progress.close()
+    for outcome, count in sorted(outcomes.items()):
+        print(f"{count:6}  {outcome}")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,44 @@
+"""Runs many programs. If a program fails, Hypothesis shrinks it, and the error shows the result."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import hypothesis
+from hypothesis import HealthCheck, Phase
+from hypothesis import strategies as st
+
+from .program import Program
+
+
+def search(
+    programs: st.SearchStrategy[Program], check: Callable[[Program], object], count: int, seed: int
+) -> None:
+    """Call ``check`` for ``count`` different programs, which depend only on the seed."""
+    passed = set()
+
+    @hypothesis.seed(seed)
+    @hypothesis.settings(
+        max_examples=count,
+        phases=[Phase.generate, Phase.shrink],
+        database=None,
+        deadline=None,
+        report_multiple_bugs=False,
+        suppress_health_check=list(HealthCheck),
+    )
+    @hypothesis.given(programs)
+    def run(program: Program) -> None:
+        text = str(program)
+        hypothesis.assume(text not in passed)
+        hypothesis.note(f"\n{text}")
+        check(program)
+        passed.add(text)
+
+    run()
+
+
+def sample(programs: st.SearchStrategy[Program], count: int, seed: int) -> list[Program]:
+    """Return programs for real ranks, which cannot go on after an error, and so cannot shrink."""
+    drawn: list[Program] = []
+    search(programs, drawn.append, count, seed)
+    return drawn
