@@ -20,7 +20,7 @@ def main() -> None:
     parser.add_argument("--seed", type=int, default=random.randrange(10**6))
     options = parser.parse_args()
     print(f'To repeat this run: make programs ARGS="{options.count} --seed {options.seed}"')
-    outcomes: Counter[str] = Counter()
+    outcomes: dict[str, str] = {}  # By program, because Hypothesis draws some programs twice.
     progress = tqdm(total=options.count, unit=" programs", mininterval=2)
 
     def check(program: Program) -> None:
@@ -32,14 +32,15 @@ def main() -> None:
                 print(f"Program {progress.n + 1} has failed. Shrinking takes up to five minutes.")
             raise
         kind = f"perhaps {program.breaks.value}" if program.breaks else "correct"
-        outcomes[f"{kind}: {outcome}"] += 1
+        outcomes[str(program)] = f"{kind}: {outcome}"
         progress.update()
 
     limits = [None] * 2 * len(Limit) + list(Limit)
     search(programs(limits=limits), check, options.count, options.seed)
     progress.close()
-    for outcome, count in sorted(outcomes.items()):
+    for outcome, count in sorted(Counter(outcomes.values()).items()):
         print(f"{count:6}  {outcome}")
+    print(f"{len(outcomes):6}  different programs have passed")
 
 
 if __name__ == "__main__":

@@ -14,8 +14,7 @@ from .program import Program
 def search(
     programs: st.SearchStrategy[Program], check: Callable[[Program], object], count: int, seed: int
 ) -> None:
-    """Call ``check`` for ``count`` different programs, which depend only on the seed."""
-    passed = set()
+    """Call ``check`` for ``count`` programs, which depend only on the seed."""
 
     @hypothesis.seed(seed)
     @hypothesis.settings(
@@ -28,11 +27,8 @@ def search(
     )
     @hypothesis.given(programs)
     def run(program: Program) -> None:
-        text = str(program)
-        hypothesis.assume(text not in passed)
-        hypothesis.note(f"\n{text}")
+        hypothesis.note(f"\n{program}")
         check(program)
-        passed.add(text)
 
     run()
 
