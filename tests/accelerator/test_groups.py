@@ -6,6 +6,8 @@ import os
 import time
 import weakref
 from datetime import timedelta
+from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -22,6 +24,7 @@ from collectives._utils.torch_internals import (
     process_groups,
     user_and_private_groups,
 )
+from collectives.errors import ExchangeError
 from tests.support import accelerator, cuda_emulator
 
 
@@ -339,3 +342,53 @@ def test_forked_worker_reads_the_ranks_of_a_job_on_gpus(rank: int) -> None:
         multiprocessing_context="fork",
     )
     assert list(loader) == [(rank, 2)]
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not hasattr(dist, "shrink_group"), reason="torch cannot shrink a group")
+@pytest.mark.parametrize("has_exchanged", [False, True])
+@accelerator.ranks(3)
+def test_default_group_after_shrink_group(
+    rank: int, has_exchanged: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The emulator lacks ``ncclCommShrink``, so a new backend stands in for the shrunk backend."""
+    c10d: Any = dist.distributed_c10d
+    if has_exchanged:
+        check_ring(RawDDPAdapter(), [0, 1, 2])
+    dist.barrier()
+    if rank == 1:
+        dist.destroy_process_group()
+        return
+    store = vars(dist)["FileStore"](str(tmp_path / "shrunk"))
+    backend = SimpleNamespace(shrink=lambda *_: c10d.ProcessGroupNCCL(store, rank // 2, 2))
+    monkeypatch.setattr(c10d, "_validate_shrink_backend_requirements", lambda _: backend)
+    c10d.shrink_group([1])
+    check_ring(RawDDPAdapter(), [0, 1])
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not hasattr(dist, "_reconfigure"), reason="torch cannot reorder a group")
+@pytest.mark.parametrize("order", [[0, 2, 1], [1, 2, 0]], ids=str)
+@accelerator.ranks(3, group=False)
+def test_reordered_ranks_never_reach_their_former_neighbors(
+    rank: int, order: list[int], tmp_path: Path
+) -> None:
+    """This uses gloo, but the torch of the tests on CPUs has no ``_reconfigure`` yet."""
+    api: Any = dist
+    store = api.FileStore(str(tmp_path / "reordered"))
+    api.init_process_group("gloo", store=store, rank=rank, world_size=3, enable_reconfigure=True)
+
+    def reconfigure(uuid: int, ranks: list[int]) -> None:
+        store.set(f"{uuid}/{rank}", api._get_reconfigure_handle())
+        api._reconfigure(uuid, [store.get(f"{uuid}/{peer}").decode() for peer in ranks]).wait()
+
+    reconfigure(1, [0, 1, 2])
+    ring = Exchange(Ring, RawDDPAdapter(device="cpu"), timeout=5)
+    assert ring.all_gather(torch.tensor([rank])).tolist() == [0, 1, 2]
+    reconfigure(2, order)
+    if order[0] == 0:  # A rank that keeps its number cannot tell that it must connect again.
+        with pytest.raises(ExchangeError):
+            ring.shift(torch.tensor([rank]))
+    else:
+        assert ring.all_gather(torch.tensor([rank])).tolist() == order
+    dist.barrier()

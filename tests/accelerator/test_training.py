@@ -6,7 +6,9 @@ from collections.abc import Callable
 
 import lightning
 import pytest
+import torch
 import torch.distributed as dist
+from lightning.fabric.strategies.ddp import DDPStrategy
 from torch.testing import assert_close
 
 from adapters.lightning import LightningAdapter
@@ -85,3 +87,48 @@ class ModuleWithOwnGroup(demo.Module):
 def test_group_created_in_setup(world_size: int, monkeypatch: pytest.MonkeyPatch) -> None:
     shorten_demo(monkeypatch)
     check(fit(ModuleWithOwnGroup(), world_size))
+
+
+class SizedByTheRanks(lightning.LightningModule):
+    def __init__(self) -> None:
+        super().__init__()
+        self.exchange = Exchange(Ring, LightningAdapter(self))
+        self.weight = torch.nn.Parameter(torch.ones(self.exchange.size))
+
+    def forward(self, x: int) -> torch.Tensor:
+        return self.exchange.shift(self.weight * x)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("backend", ["nccl", "cpu:gloo,cuda:nccl", "gloo"])
+@pytest.mark.filterwarnings("ignore:tensors on .* are staged through host memory")
+@accelerator.ranks(2, group=False)
+def test_module_reads_the_size_before_fabric_moves_it(
+    rank: int, world_size: int, backend: str
+) -> None:
+    strategy = DDPStrategy(process_group_backend=backend)
+    fabric = lightning.Fabric(accelerator="gpu", devices=world_size, strategy=strategy)
+    fabric.launch()
+    model = fabric.setup(SizedByTheRanks())
+    assert model(rank).tolist() == [(rank - 1) % world_size] * world_size
+    assert model.exchange.device == accelerator.device()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("backend", ["nccl", "cpu:gloo,cuda:nccl"])
+@accelerator.ranks(2, group=False)
+def test_module_on_the_cpu_and_a_group_without_a_device(rank: int, backend: str) -> None:
+    accelerator.init_process_group(backend, eager=False)
+    model = SizedByTheRanks()
+    device = accelerator.device() if backend == "nccl" else torch.device("cpu")
+    assert model.exchange.device == device
+    assert model.to(device)(rank).tolist() == [1 - rank] * 2
+
+
+@pytest.mark.slow
+@accelerator.ranks(2, group=False)
+def test_module_may_stay_on_the_cpu_in_a_job_with_gpus(rank: int) -> None:
+    accelerator.init_process_group("cpu:gloo,cuda:nccl")
+    model = SizedByTheRanks()
+    model.exchange.join(model(rank).sum()).backward()
+    assert_close(model.weight.grad, torch.full((2,), float(rank)))

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import importlib
 import re
+from typing import Any
 
 import pytest
 import torch
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Mesh, Ring, functional
+from collectives._operations.collective_call import CollectiveCall
+from collectives._operations.steps import Later, Leaves, Steps, specs_of
 from collectives.testing import simulate
 from tests.support import accelerator
 from tests.support.docs import blocks
@@ -84,3 +87,39 @@ def test_mesh_axis_and_pytree(monkeypatch: pytest.MonkeyPatch) -> None:
         ]
 
     assert simulate(6, program)[3] == [1 + 5, 1 + 3, [1, 3, 5], (3, 2, 4, 5, 6)]
+
+
+def prefix_sum(exchange: Exchange, x: torch.Tensor) -> Any:
+    """A collective whose first rank only sends, written as the table of the recipe advises."""
+
+    def algorithm(steps: Steps, leaves: Leaves) -> Later[Leaves]:
+        outgoing = [(position, leaves) for position in range(steps.position + 1, steps.size)]
+        incoming = [(position, specs_of(leaves)) for position in range(steps.position)]
+        parts = steps.send(outgoing, incoming)
+        return lambda: [torch.stack(terms).sum(0) for terms in zip(leaves, *parts(), strict=True)]
+
+    call = CollectiveCall(exchange, "prefix_sum", x, None)
+    call.check_only_tensors()
+    call.expect_backward()
+    return call.result(algorithm, values=call.values)
+
+
+@pytest.mark.parametrize("size", [2, 3, 5])
+@pytest.mark.parametrize("is_collective", [False, True])
+def test_prefix_sum_with_a_frozen_first_rank(
+    is_collective: bool, size: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    scan = prefix_sum if is_collective else apply_recipes(monkeypatch)["inclusive_scan"].call
+
+    def make_input(rank: int) -> torch.Tensor:
+        return torch.tensor([1.0 + rank], requires_grad=rank > 0)
+
+    def program(adapter: Adapter) -> torch.Tensor | None:
+        ring = Exchange(Ring, adapter)
+        x = make_input(ring.rank)
+        ring.join(scan(ring, x).square().sum()).backward()
+        return x.grad
+
+    inputs = [make_input(rank) for rank in range(size)]
+    torch.cat(inputs).cumsum(0).square().sum().backward()
+    assert simulate(size, program) == [x.grad for x in inputs]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 import gc
-import warnings
+import os
 from collections.abc import Callable, Iterable
 from functools import partial
 from threading import Event
@@ -23,7 +23,7 @@ from torch.utils.checkpoint import checkpoint
 
 from adapters.lightning import LightningAdapter
 from adapters.raw_ddp import RawDDPAdapter
-from collectives import Exchange, Ring
+from collectives import Exchange, Ring, functional
 from collectives._engine.autograd import fsdp
 from collectives._network.rendezvous import group_store
 from collectives._runtime.store import single_process_store
@@ -275,30 +275,81 @@ def test_a_rank_that_is_late_finds_the_mismatch(rank: int, monkeypatch: pytest.M
         loss.backward()
 
 
-@pytest.mark.parametrize("frozen", [{0}, {1, 2}], ids=str)
+BOTH_REMEDIES = r"shift.*only some ranks.*\(rank \d of \d\).*requires_grad_\(\).*detach\(\) on all"
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("periodic", [True, False])
+@pytest.mark.parametrize("frozen", [{1, 2}, {0}], ids=str)
 @pytest.mark.ranks(3)
-def test_ranks_that_send_a_constant_are_warned_in_any_step(rank: int, frozen: set[int]) -> None:
-    line = Exchange(Ring(3, periodic=False), RawDDPAdapter())
+def test_ranks_that_send_a_constant_raise_in_any_step(
+    rank: int, frozen: set[int], periodic: bool
+) -> None:
+    ring = Exchange(Ring(3, periodic=periodic), RawDDPAdapter())
     model = sharded_net()
 
-    def between(hidden: Tensor, *, remedy: bool = True) -> Tensor:
-        sent = torch.zeros_like(hidden).requires_grad_(remedy) if rank in frozen else hidden
-        received, _labels = line.shift((sent, data(rank)))
-        return received
+    def prepare(hidden: Tensor, *, source: int, remedy: Callable[[Tensor], Tensor]) -> Tensor:
+        return remedy(torch.zeros_like(hidden) if source in frozen else hidden)
 
-    model.first.requires_grad_(False)  # Only some ranks use this layer.
-    x = data(rank).requires_grad_()
-    for _ in range(fsdp._COMPARED_PASSES):
+    def step(remedy: Callable[[Tensor], Tensor]) -> None:
+        features = []
+
+        def between(hidden: Tensor) -> Tensor:
+            features.append(hidden)
+            sent = prepare(hidden, source=rank, remedy=remedy)
+            received, _labels = ring.shift((sent, data(rank)))
+            return received
+
         model.zero_grad()
-        line.join(model(data(rank), lambda _: between(x))).backward()
-    reference = Net()
-    inputs = [data(source) * (source >= 0 and source not in frozen) for source in range(-1, 2)]
-    assert_averages(model, reference, [reference(x, lambda _, y=y: y) for y in inputs])
+        loss = model(data(rank), between)
+        ring.join(loss + features[0].sum()).backward()  # Every rank must use `first`.
 
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        between(x, remedy=False)
-    assert ["FSDP2 hangs or mixes" in str(w.message) for w in caught] == [True] * (rank == 1)
+    for remedy in [Tensor.requires_grad_, Tensor.detach] * 2:
+        step(remedy)
+        reference = Net()
+        losses = []
+        for source in range(3):
+            arrives = periodic or source < 2
+            send = partial(prepare, source=source, remedy=remedy if arrives else torch.zeros_like)
+            losses.append(reference(data(source), send) + reference.first(data(source)).sum())
+        assert_averages(model, reference, losses)
+
+    # Rank 2 receives what it sends, so it may go on and block in FSDP2 until a peer has exited.
+    sees_difference = rank == 1 or (rank == 0 and periodic)
+    with pytest.raises(RuntimeError, match=BOTH_REMEDIES if sees_difference else None):
+        step(lambda x: x)
+    assert full_gradients(model) == [None] * 6
+    os._exit(0)
+
+
+def only_rank_0_sends_a_constant(form: str, device: str) -> None:
+    ring = Exchange(Ring, RawDDPAdapter())
+    _model = sharded_net(world_mesh(device))
+    shifts: dict[str, Callable[[Tensor], Any]] = {
+        "blocking": ring.shift,
+        "asynchronous": lambda x: ring.shift(x, async_op=True).wait(),
+        "functional": functional.shift,
+        "checkpoint": partial(checkpoint, ring.shift, use_reentrant=False),
+    }
+    x = data(ring.rank, ring.device).requires_grad_(ring.rank > 0)
+    shifts[form](x.detach())
+    dist.barrier()  # Otherwise a slow rank could learn of the error in the call above.
+    with pytest.raises((ExchangeMismatch, PeerLost), match=BOTH_REMEDIES):
+        ring.all_reduce(shifts[form](x))
+    dist.barrier()  # No rank has learned of the error from the exit of a peer.
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("form", ["blocking", "asynchronous", "functional", "checkpoint"])
+@pytest.mark.ranks(4)
+def test_ranks_whose_neighbors_agree_learn_of_the_constant(form: str) -> None:
+    only_rank_0_sends_a_constant(form, "cpu")
+
+
+@pytest.mark.slow
+@accelerator.ranks(3)
+def test_all_ranks_learn_of_the_constant_on_an_accelerator() -> None:
+    only_rank_0_sends_a_constant("blocking", "cuda")
 
 
 # ---- correct programs ----------------------------------------------------------------------------

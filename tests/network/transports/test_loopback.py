@@ -328,7 +328,7 @@ def test_connection_failure_does_not_blame_gloo(rank: int, monkeypatch: pytest.M
 def test_rank_that_vanishes_before_its_first_exchange_is_named_at_the_timeout(
     rank: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Only the user's gloo group connects the ranks by then, and off Linux it does not notice."""
+    """Only the user's gloo group connects the ranks by then, and the library leaves it alone."""
     use_transport("sockets", monkeypatch)
     dist.barrier()
     if rank == 1:
