@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 from torch.autograd.graph import get_gradient_edge
 
-from .._core import disable_compile, pytree, rank_error, tensor_version
+from .._core import disable_compile, protect, pytree, rank_error, tensor_version
 from ..torch_internals import disable_subclass_functions
 from .dispatch import Function
 from .gather_debug import current_operation
@@ -454,6 +454,7 @@ def _find_unused_inputs(
         return []
     recorded = [y for y in _tensors(outputs) if y.requires_grad]
     pending = [get_gradient_edge(y).node for y in recorded]
+    protect(pending)
     visited = set()
     while pending:
         node = pending.pop()

@@ -85,6 +85,36 @@ def test_local_gradient_before_the_exchange_is_quiet() -> None:
     assert simulate(2, program) == [4, 6]
 
 
+@sizes
+@modes
+def test_local_gradient_after_a_shift_on_a_closed_ring_is_quiet(size: int, is_async: bool) -> None:
+    def program(adapter: Adapter) -> Any:
+        exchange = Exchange(Ring, adapter)
+        x = torch.tensor(1.0 + exchange.rank, requires_grad=True)
+        u = x * x
+        left = exchange.shift(u, async_op=True).wait() if is_async else exchange.shift(u)
+        (du_dx,) = torch.autograd.grad(u, x, create_graph=True)
+        exchange.join(du_dx * left).backward()
+        return x.grad
+
+    x = torch.arange(1.0, size + 1, requires_grad=True)
+    (expected,) = torch.autograd.grad((2 * x * (x * x).roll(1)).sum(), x)
+    assert simulate(size, program) == list(expected)
+
+
+def test_root_of_a_broadcast_warns_however_deep_its_input_lies() -> None:
+    def program(adapter: Adapter) -> None:
+        y = x = torch.ones(1, requires_grad=True)
+        for _ in range(6000):
+            y = -y
+        exchange = Exchange(Ring, adapter)
+        exchange.broadcast(y, 1)
+        torch.autograd.grad(x.sum(), x)
+
+    with pytest.warns(UserWarning, match="skipped .*broadcast.*rank 1 of 2"):
+        simulate(2, program)
+
+
 def test_process_without_a_group_is_quiet() -> None:
     assert slope(RawDDPAdapter(alone=True), 1, "grad", is_async=False) == 2
 
@@ -127,7 +157,7 @@ def test_complete_gradients_are_quiet(size: int, is_async: bool) -> None:
 @pytest.mark.parametrize("runs_backward", [False, True])
 def test_hooks_leave_no_trace(size: int, runs_backward: bool) -> None:
     def program(adapter: Adapter) -> list[bool]:
-        exchange = Exchange(Ring, adapter)
+        exchange = Exchange(Ring(size, periodic=False), adapter)
         x: Any = torch.ones(1, requires_grad=True)
         is_watched = []
         for length in range(1, 11):  # New shapes do not restart the count.
@@ -145,4 +175,6 @@ def test_hooks_leave_no_trace(size: int, runs_backward: bool) -> None:
             assert not x._backward_hooks
         return is_watched
 
-    assert simulate(size, program)[0] == [size > 1] * 8 + [False] * 2
+    sender, *receivers = simulate(size, program)
+    assert sender == [size > 1] * 8 + [False] * 2
+    assert not any(map(any, receivers))
