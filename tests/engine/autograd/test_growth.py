@@ -44,9 +44,11 @@ def rollout(w: Tensor, move: Move, grad: Any, count: int) -> Tensor:
     return x.square().sum()
 
 
-def count_exchanges(adapter: Adapter, job: Job, way: str, operation: str, count: int) -> int:
+def count_exchanges(
+    adapter: Adapter, job: Job, way: str, operation: str, count: int, verify: bool = True
+) -> int:
     """Run three exact steps, and return the number of exchanges that each step makes."""
-    ring = Exchange(Ring(3, periodic=operation != "open shift"), adapter)
+    ring = Exchange(Ring(3, periodic=operation != "open shift"), adapter, verify=verify)
     references: dict[str, Move] = {
         "shift": lambda x: x.roll(1),
         "open shift": lambda x: torch.cat([0 * x[:1], x[:-1]]),
@@ -103,6 +105,19 @@ def test_exchange_grad_is_quadratic_in_the_samples(operation: str) -> None:
 def test_exchange_grad_is_cubic_in_a_rollout() -> None:
     count = partial(on_simulator, rollout, "exchange.grad", "shift")
     assert [count(n) for n in (1, 3, 10)] == [n * (n * n + 3 * n + 8) // 3 for n in (1, 3, 10)]
+
+
+@pytest.mark.slow
+def test_exchange_grad_doubles_a_rollout_of_functional_calls() -> None:
+    assert [on_simulator(rollout, "functional", "shift", n) for n in (4, 5)] == [2**6 - 4, 2**7 - 4]
+
+
+@pytest.mark.slow
+@accelerator.ranks(3)
+def test_without_envelopes_only_torch_autograd_grad_is_cheap() -> None:
+    count = partial(count_exchanges, RawDDPAdapter(), forces_of_samples, verify=False)
+    assert count("exchange.grad", "shift", 5) == 2**7 - 4
+    assert count("torch.autograd.grad", "shift", 5) == 20
 
 
 @pytest.mark.slow

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from .choices import Choices
 from .grid import Grid
 from .local import ALWAYS_TRAINED, FINITE, KEPT, LEAVES, POISONS, Expression
-from .operations import KINDS, Operation, RingPass, SameLoss, Shift
+from .operations import KINDS, AllReduce, Broadcast, Operation, Permute, RingPass, SameLoss, Shift
 from .program import (
     Call,
     Checkpoint,
@@ -47,11 +47,7 @@ def programs(
     breaks = choose.one_of(limits)
     size = choose.one_of([size for size in sizes if size > 1 or not breaks])
     features = _Features(choose, size, breaks, uses_ddp=uses_ddp)
-    frozen = {}
-    for leaf in LEAVES:
-        if leaf != ALWAYS_TRAINED and choose.chance(0.4):
-            differs = features.ranks_differ and not uses_ddp
-            frozen[leaf] = features.some_ranks() if differs else features.ranks
+    frozen = features.frozen_leaves()
     steps: list[Step] = []
 
     def prepend_step() -> None:
@@ -74,7 +70,9 @@ class _Features:
         # The chance of a further statement. In a long program, one error would hide a silent fault.
         self.length = 0.65 if breaks in (None, Limit.WAITS) else choose.one_of([0.1, 0.5])
 
-        self.apis = choose.one_of([["exchange"]] * 2 + [["functional"], ["exchange", "functional"]])
+        styles = [["exchange"]] * 4 + [["functional"]] * 2 + [["exchange", "functional"]]
+        self.apis = choose.one_of(styles)
+        self.kinds = KINDS if choose.chance(0.7) else [Shift, Permute, AllReduce, Broadcast]
         self.has_async = breaks in (Limit.WAITS, Limit.PENDING) or choose.chance(0.4)
         wants_grad = not uses_ddp and choose.chance(0.2 if breaks else 0.5)
         self.has_grad = breaks is Limit.TORCH_GRAD or wants_grad
@@ -82,7 +80,7 @@ class _Features:
         self.joins = "exchange" in self.apis and (self.has_grad or not choose.chance(0.2))
 
         # The possible values of use_reentrant. DDP refuses True with find_unused_parameters.
-        kinds = [[False]] if uses_ddp else [[False], [True], [False, True]]
+        kinds = [[False]] if uses_ddp else [[False], [True], [False, True], [bool(breaks)]]
         self.checkpoints = []
         if breaks in (Limit.PENDING, Limit.CONSTANT_INPUTS):
             self.checkpoints = [True]
@@ -103,8 +101,24 @@ class _Features:
         is_all_joined = self.joins and not self.has_torch_grad
         self.has_poison = keeps_none and is_all_joined and choose.chance(0.4)
 
+        # Real ranks differ in several ways at once, as the stages of a pipeline do.
+        cut = choose.one_of(range(1, max(size, 2)))
+        self.early_ranks, self.late_ranks = self.ranks[:cut], self.ranks[cut:]
+        has_stages = self.ranks_differ and choose.chance(0.6 if self.ignores_results else 0.25)
+        self.without_loss = self.early_ranks if has_stages else ()
+
     def some_ranks(self) -> Ranks:
-        return self.choose.some_of(self.ranks, 0.5) or self.ranks[:1]
+        if self.choose.chance(0.3):
+            return self.choose.some_of(self.ranks, 0.5) or self.late_ranks
+        return self.early_ranks
+
+    def frozen_leaves(self) -> dict[str, Ranks]:
+        leaves = [leaf for leaf in LEAVES if leaf != ALWAYS_TRAINED]
+        if not self.ranks_differ or self.uses_ddp:
+            return dict.fromkeys(self.choose.some_of(leaves, 0.15), self.ranks)
+        if self.choose.chance(0.6 if self.without_loss else 0.15):
+            return dict.fromkeys(leaves, self.late_ranks)
+        return {leaf: self.some_ranks() for leaf in self.choose.some_of(leaves, 0.3)}
 
     def by_rank(self, draw: Callable[[], T]) -> tuple[T, ...]:
         if self.ranks_differ and self.choose.chance(0.6):
@@ -212,19 +226,20 @@ class _StepWriter:
 
     def output(self) -> str:
         """Return a variable for a loss."""
-        features = self.features
+        features, choose = self.features, self.choose
         required = [] if features.ignores_results else list(self.owed)
         if features.uses_ddp:  # DDP needs a backward pass on every rank.
             required.append(ALWAYS_TRAINED)
         optional = [name for name in self.finite if name not in (*required, *LEAVES)]
 
         def expression() -> Expression:
-            if self.choose.chance(0.15):  # As on an early stage of a pipeline.
-                return Expression("sin", tuple(required))
-            chosen = [*self.choose.some_of(optional, 0.6), *self.few(LEAVES)]
-            return Expression("sin", (*required, *chosen))
+            chosen = [*choose.some_of(optional[:-1], 0.5), *choose.some_of(optional[-1:], 0.8)]
+            return Expression("sin", (*required, *chosen, *self.few(LEAVES)))
 
-        return self.compute(features.by_rank(expression))
+        expressions = list(features.by_rank(expression))
+        for rank in features.without_loss:
+            expressions[rank] = Expression("sin", tuple(required))
+        return self.compute(tuple(expressions))
 
     # ---- calls -----------------------------------------------------------------------------------
 
@@ -247,12 +262,13 @@ class _StepWriter:
         earlier = [x.operation for x in self.body if isinstance(x, Call) and x.api == api]
         if earlier and choose.chance(0.4 if features.breaks else 0.15):
             return earlier[-1]  # Equal calls are the easiest to confuse.
-        kinds = [kind for kind in KINDS if api in kind.apis]
+        kinds = [kind for kind in features.kinds if api in kind.apis]
         if features.has_async and choose.chance(0.5):
             kinds = [kind for kind in kinds if kind.has_async]
         if features.ranks_differ or features.breaks:
             kinds = [kind for kind in kinds if kind is not SameLoss]
         operation = choose.one_of(kinds).draw(choose, self.grid(api))
+        operation.is_flat = operation.takes_vectors() and choose.chance(0.25)
         may_only_send = self.is_joined(api) and not features.needs_equal_graphs
         lacks_join = operation.needs_join(api) and not may_only_send
         lacks_reference = features.has_grad and not operation.is_plain_autograd()
@@ -273,7 +289,9 @@ class _StepWriter:
         # Without a join, any one result leads to the call, but only the last block to all hops.
         options = ["all", *KEPT]
         if not self.is_joined(api):
-            options = ["all", "last"] if isinstance(operation, RingPass) else ["all", "last", "first"]
+            options = (
+                ["all", "last"] if isinstance(operation, RingPass) else ["all", "last", "first"]
+            )
         kept = features.by_rank(lambda: choose.one_of(options) if choose.chance(0.4) else "all")
 
         no_grad = features.ranks if choose.chance(0.05) else ()
@@ -368,7 +386,7 @@ class _StepWriter:
             return
         api = "torch.autograd" if features.has_torch_grad else "exchange"
         create_graph = not choose.chance(0.15)
-        joins_output = features.joins and (not create_graph or choose.chance(0.3))
+        joins_output = features.joins and (not create_graph or choose.chance(0.45))
         self.wait(self.in_flight if joins_output else choose.some_of(self.in_flight, 0.7))
         output = self.output()
         if joins_output:

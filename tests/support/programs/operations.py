@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, ClassVar, Literal
 
 import torch
@@ -36,6 +36,7 @@ class Operation(ABC):
     Args:
         grid: The topology and the axis.
         rows: The number of rows of each rank's inputs.
+        is_flat: Whether the inputs are vectors instead of matrices.
 
     Attributes:
         apis: Where the operation exists.
@@ -46,6 +47,7 @@ class Operation(ABC):
 
     grid: Grid
     rows: Sizes
+    is_flat: bool = field(default=False, kw_only=True)
 
     apis: ClassVar[tuple[str, ...]] = ("exchange", "functional")
     takes: ClassVar[Literal["tensor", "pytree", "pair"]] = "pytree"
@@ -74,7 +76,10 @@ class Operation(ABC):
         return Mesh(self.grid.shape, periodic=self.grid.periodic)
 
     def input_shape(self, rank: int) -> tuple[int, ...]:
-        return (self.rows[rank], COLUMNS)
+        return (self.rows[rank],) if self.is_flat else (self.rows[rank], COLUMNS)
+
+    def takes_vectors(self) -> bool:
+        return self.takes == "pytree"
 
     def needs_join(self, api: str) -> bool:
         """Return whether a rank may send something that none of its results leads back to."""
@@ -319,7 +324,9 @@ class HaloReduce(HaloExchange):
             padded = [HaloExchange.reference(self, tiles, r)[0] for r in self.grid.ranks]
         near = [r for r in self.grid.ranks if padded[r].requires_grad]
         outputs = [padded[r] for r in near]
-        return torch.autograd.grad(outputs, tiles[rank], [xs[r] for r in near], create_graph=records)
+        return torch.autograd.grad(
+            outputs, tiles[rank], [xs[r] for r in near], create_graph=records
+        )
 
 
 # ---- collectives ---------------------------------------------------------------------------------
@@ -415,6 +422,9 @@ class AllToAll(Operation):
             sizes = tuple(choose.partition(total, grid.length) for total in rows)
             return cls(grid, rows, 0, sizes, knows_sizes=choose.chance(0.4))
         return cls(grid, rows, choose.one_of([0, 1]), (), knows_sizes=False)
+
+    def takes_vectors(self) -> bool:
+        return self.dim == 0
 
     def call(self, api: Any, rank: int, tree: Any, **options: Any) -> Any:
         if self.sizes:
@@ -599,9 +609,8 @@ class Row(Operation):
         return self.name != "ring_attention"
 
 
-# The most common operations appear twice.
 KINDS: list[type[Operation]] = [
     Shift, AllReduce, AllGather, Permute, ExchangeOne, ExchangeTwo, RingPass, Neighborhood,
     HaloExchange, HaloReduce, ReduceScatter, AllToAll, Broadcast, Scatter, Gather, GatherOrEmpty,
-    SameLoss, ScanStates, RingAttention, Row, Shift, AllReduce, Neighborhood, Row,
+    SameLoss, ScanStates, RingAttention, Row,
 ]  # fmt: skip

@@ -84,6 +84,8 @@ class Call:
     def __str__(self) -> str:
         options = dict(vars(self.operation))
         notes = [f"on {options.pop('grid')}"]
+        if options.pop("is_flat"):
+            notes.append("as vectors")
         if set(options["rows"]) == {ROWS}:
             del options["rows"]
         if set(self.kept) != {"all"}:

@@ -150,7 +150,9 @@ class _OneRank(nn.Module):
             return inner_waits, targets, *(inner[name] for name in targets)
 
         inputs = [variables[name] for name in names]
-        later_waits, targets, *values = checkpoint(run_block, *inputs, use_reentrant=block.reentrant)
+        later_waits, targets, *values = checkpoint(
+            run_block, *inputs, use_reentrant=block.reentrant
+        )
         waits |= later_waits
         variables.update(zip(targets, values, strict=True))
 
