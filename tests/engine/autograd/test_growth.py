@@ -24,7 +24,7 @@ def energy(x: Tensor, move: Move) -> Tensor:
     return (x * move(x)).sin().sum()
 
 
-def ticks(w: Tensor, move: Move, grad: Any, count: int) -> Tensor:
+def ticks(w: Tensor, move: Move, _grad: Any, count: int) -> Tensor:
     x = w
     for _ in range(count):
         x = (w * move(x) + x).tanh()
@@ -90,8 +90,9 @@ def test_torch_autograd_grad_is_linear(job: Job, operation: str) -> None:
     assert [on_simulator(job, "torch.autograd.grad", operation, n) for n in (1, 10)] == [4, 40]
 
 
-def test_exchange_grad_of_functional_calls_is_linear_in_the_samples() -> None:
+def test_exchange_grad_of_functional_calls_visits_only_what_the_output_uses() -> None:
     assert on_simulator(forces_of_samples, "functional", "shift", 10) == 40
+    assert on_simulator(rollout, "functional", "shift", 4) == 4 * (4 + 3)
 
 
 @pytest.mark.sample(1)
@@ -105,11 +106,6 @@ def test_exchange_grad_is_quadratic_in_the_samples(operation: str) -> None:
 def test_exchange_grad_is_cubic_in_a_rollout() -> None:
     count = partial(on_simulator, rollout, "exchange.grad", "shift")
     assert [count(n) for n in (1, 3, 10)] == [n * (n * n + 3 * n + 8) // 3 for n in (1, 3, 10)]
-
-
-@pytest.mark.slow
-def test_exchange_grad_doubles_a_rollout_of_functional_calls() -> None:
-    assert [on_simulator(rollout, "functional", "shift", n) for n in (4, 5)] == [2**6 - 4, 2**7 - 4]
 
 
 @pytest.mark.slow

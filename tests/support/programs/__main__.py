@@ -6,7 +6,7 @@ import argparse
 import random
 from collections import Counter
 
-from tqdm import tqdm
+from tqdm import tqdm  # type: ignore[import-untyped]
 
 from .generate import programs
 from .judge import check_simulated

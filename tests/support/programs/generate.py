@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from .choices import Choices
 from .grid import Grid
 from .local import ALWAYS_TRAINED, FINITE, KEPT, LEAVES, POISONS, Expression
-from .operations import KINDS, AllReduce, Broadcast, Operation, Permute, RingPass, SameLoss, Shift
+from .operations import COMMON_KINDS, KINDS, Operation, RingPass, SameLoss, Shift
 from .program import (
     Call,
     Checkpoint,
@@ -59,7 +59,7 @@ def programs(
 
 
 class _Features:
-    """What a program uses. A program that breaks a limit has the features that the limit concerns."""
+    """What a program uses. That includes the features that its broken limit concerns."""
 
     def __init__(self, choose: Choices, size: int, breaks: Limit | None, *, uses_ddp: bool) -> None:
         self.choose = choose
@@ -72,7 +72,7 @@ class _Features:
 
         styles = [["exchange"]] * 4 + [["functional"]] * 2 + [["exchange", "functional"]]
         self.apis = choose.one_of(styles)
-        self.kinds = KINDS if choose.chance(0.7) else [Shift, Permute, AllReduce, Broadcast]
+        self.kinds = KINDS if choose.chance(0.7) else COMMON_KINDS
         self.has_async = breaks in (Limit.WAITS, Limit.PENDING) or choose.chance(0.4)
         wants_grad = not uses_ddp and choose.chance(0.2 if breaks else 0.5)
         self.has_grad = breaks is Limit.TORCH_GRAD or wants_grad
@@ -361,7 +361,8 @@ class _StepWriter:
             self.wait(self.in_flight)
             self.in_flight = outside
         calls = [x for x in flattened(self.body) if isinstance(x, Call)]
-        is_joined = not reentrant and all(self.is_joined(call.api) for call in calls)
+        is_outer = any(isinstance(x, Checkpoint) for x in self.body)
+        is_joined = not (reentrant or is_outer) and all(self.is_joined(call.api) for call in calls)
         self.enclosing.pop()
         self.needs_backward |= reentrant or (features.ranks_differ and not is_joined)
 

@@ -79,7 +79,7 @@ def check_on_real_rank(programs: Sequence[Program]) -> None:
             assert not caught, caught[0].message
             difference = next(_differences(program, found, run_in_one_process(program)), None)
             assert difference is None, difference
-        except Exception as error:
+        except Exception as error:  # noqa: PERF203 - The error names the program.
             raise AssertionError(f"this program has failed:\n{program}\n\n{program!r}") from error
 
 
@@ -103,7 +103,7 @@ def _differences(program: Program, found: list[Trace], expected: list[Trace]) ->
         for name, results in own.results.items():
             references = right.results[name]
             if len(results) != len(references) or not all(map(_is_close, results, references)):
-                yield f"the results for {name} on rank {rank} are\n{results}\ninstead of\n{references}"
+                yield f"{name} on rank {rank} receives\n{results}\ninstead of\n{references}"
     if program.breaks is None:
         yield from _wrong_flags(program, found, expected)
 
@@ -123,6 +123,8 @@ def _may_have_zeros(program: Program) -> bool:
         any(isinstance(x, Checkpoint) and x.reentrant for x in statements)
         or any(isinstance(call.operation, SameLoss) for call in calls)
         or (creates_graph and any(call.api == "functional" for call in calls))
+        # In one process, torch.cat cuts an empty vector off the graph of a second derivative.
+        or (creates_graph and any(call.operation.is_flat for call in calls))
     )
 
 

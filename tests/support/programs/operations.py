@@ -3,6 +3,8 @@
 A row of ``tests.support.operations.OPERATIONS`` needs no class, because :class:`Row` draws it.
 """
 
+# ruff: noqa: ARG002, ARG003 - All entries have the same signatures.
+
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
@@ -509,7 +511,7 @@ class GatherOrEmpty(Gather):
 
 @dataclass
 class SameLoss(Operation):
-    """Megatron's functions, whose gradients are by definition not those of the sum of the losses."""
+    """Megatron's functions, whose gradients are not those of the sum of the losses."""
 
     function: str
 
@@ -614,3 +616,4 @@ KINDS: list[type[Operation]] = [
     HaloExchange, HaloReduce, ReduceScatter, AllToAll, Broadcast, Scatter, Gather, GatherOrEmpty,
     SameLoss, ScanStates, RingAttention, Row,
 ]  # fmt: skip
+COMMON_KINDS: list[type[Operation]] = [Shift, Permute, AllReduce, Broadcast]

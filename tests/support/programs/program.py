@@ -112,7 +112,7 @@ class Wait:
 
 @dataclass
 class Checkpoint:
-    """Some ranks run statements in an activation checkpoint, and the other ranks run them plainly."""
+    """All ranks run the statements, and ``ranks`` do so in an activation checkpoint."""
 
     body: list[Statement]
     reentrant: bool

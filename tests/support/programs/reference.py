@@ -53,6 +53,8 @@ class _AllRanks:
                     own[target] = local.merge(gradients[rank], rank, CPU)
             case Call():
                 self.call(statement)
+            case _:
+                pass
 
     def call(self, call: Call) -> None:
         operation = call.operation
