@@ -58,10 +58,6 @@ def edges(size: int) -> list[tuple[int, int]]:
     return [(0, r) for r in range(1, size)] + [(r, size - 1) for r in range(size - 1)]
 
 
-def on_line(xs: list[Tensor], rank: int) -> Tensor:
-    return xs[rank] if 0 <= rank < len(xs) else torch.zeros_like(xs[0])
-
-
 def in_one_pytree(
     call: Callable[[Exchanges, Any], Sequence[Any]],
     reference: Callable[[list[Tensor], int], Sequence[Tensor]],
@@ -121,35 +117,5 @@ COLLECTIVES = {
     "gather on an axis": in_one_pytree(
         lambda e, t: [e.mesh.gather(t, 0, axis="x", shapes="same")],
         lambda xs, r: [] if r % mesh_shape(len(xs))[1] else [torch.cat(row(xs, r))],
-    ),
-}
-
-NEIGHBOR_OPERATIONS = {
-    "shift": in_one_pytree(lambda e, t: [e.ring.shift(t)], lambda xs, r: [xs[r - 1]]),
-    "async shift": in_one_pytree(
-        lambda e, t: [e.ring.shift(t, -2, async_op=True).wait()],
-        lambda xs, r: [xs[(r + 2) % len(xs)]],
-    ),
-    "open shift": in_one_pytree(
-        lambda e, t: [e.line.shift(t, shapes="discover")], lambda xs, r: [on_line(xs, r - 1)]
-    ),
-    "open async exchange": PairOperation(
-        lambda e, a, b: [*e.line.exchange(to_left=a, to_right=b, async_op=True).wait()],
-        lambda xs, ys, r: [on_line(ys, r - 1), on_line(xs, r + 1)],
-    ),
-    "halo_exchange": PairOperation(
-        lambda e, a, b: [e.line.halo_exchange(a, {0: "ring"})],
-        lambda xs, ys, r: [torch.cat([on_line(xs, r - 1)[-1:], xs[r], on_line(xs, r + 1)[:1]])],
-    ),
-    "graph": in_one_pytree(
-        lambda e, t: e.graph.neighbor_allgather(t),
-        lambda xs, r: [xs[source] for source, destination in edges(len(xs)) if destination == r],
-    ),
-    "ring_pass": in_one_pytree(
-        lambda e, t: [block for _, block in e.ring.ring_pass(t)],
-        lambda xs, r: [xs[r - hop] for hop in range(len(xs))],
-    ),
-    "open ring_pass": in_one_pytree(
-        lambda e, t: [block for _, block in e.line.ring_pass(t)], lambda xs, r: xs[r::-1]
     ),
 }

@@ -1,4 +1,4 @@
-"""Faults that lay where two features meet. The random programs find each of them."""
+"""Faults that lay where two features meet."""
 
 from __future__ import annotations
 
@@ -68,6 +68,24 @@ def test_higher_derivatives_on_the_accelerator() -> None:
             check_derivative(RawDDPAdapter(), name, order=4)
 
 
+@pytest.mark.parametrize("requires_grad", [False, True])
+def test_gathering_an_empty_vector_gives_no_view(requires_grad: bool) -> None:
+    def program(adapter: Adapter) -> list[float]:
+        x = torch.ones(adapter.context().rank, requires_grad=requires_grad)
+        return functional.all_gather(x).detach_().tolist()  # A view cannot be detached in place.
+
+    assert simulate(2, program) == [[1], [1]]
+
+
+def test_zero_gradient_of_a_placeholder_can_be_modified_in_place() -> None:
+    def program(adapter: Adapter) -> list[float]:
+        x = torch.ones(2 + adapter.context().rank, requires_grad=True)
+        loss = functional.broadcast(x, 0).square().sum()
+        return torch.autograd.grad(loss, x, create_graph=True)[0].neg_().tolist()
+
+    assert simulate(2, program) == [[-4, -4], [0, 0, 0]]
+
+
 # ---- a reentrant checkpoint on only the sender ---------------------------------------------------
 
 SENDS: dict[str, Callable[[Exchange, Tensor], Tensor]] = {
@@ -129,19 +147,30 @@ def test_reentrant_checkpoint_may_send_what_has_no_gradient(dtype: torch.dtype) 
     assert simulate(2, program) == [4, 3]
 
 
-# ---- results that only some ranks use ------------------------------------------------------------
+def test_function_that_receives_its_own_gradient_is_no_checkpoint() -> None:
+    class Send(torch.autograd.Function):
+        @staticmethod
+        def forward(ctx: Any, x: Tensor, permute: Any) -> Any:
+            ctx.permute = permute
+            return permute(x, [(0, 1)])
 
+        @staticmethod
+        def backward(ctx: Any, gradient: Tensor) -> Any:
+            return ctx.permute(gradient, [(1, 0)]), None
 
-def test_wait_after_another_exchange_in_a_checkpoint() -> None:
     def program(adapter: Adapter) -> Tensor | None:
         exchange = Exchange(Ring, adapter)
-        x = torch.tensor(1.0 + exchange.rank, requires_grad=True)
-        pending = exchange.all_reduce(x, async_op=True)
-        y = checkpoint(lambda x: exchange.shift(x) * pending.wait(), x, use_reentrant=False)
-        exchange.join(y if exchange.rank == 0 else torch.zeros(())).backward()
+        x = torch.tensor(3.0, requires_grad=exchange.rank == 0)
+        if exchange.rank == 0:
+            Send.apply(x, exchange.permute).backward()  # type: ignore[no-untyped-call]
+        else:
+            exchange.permute(2 * exchange.permute(x, [(0, 1)]), [(1, 0)])
         return x.grad
 
-    assert simulate(2, program) == [2, 5]  # The loss is x1 * (x0 + x1).
+    assert simulate(2, program) == [6, None]
+
+
+# ---- results that only some ranks use ------------------------------------------------------------
 
 
 def test_exchange_without_gradients_in_a_joined_first_pass_has_some_in_the_second() -> None:

@@ -18,15 +18,24 @@ from collectives import Adapter, Exchange, Ring, functional
 from collectives.errors import ExchangeMismatch
 from collectives.testing import simulate
 from tests.support import accelerator
-from tests.support.pairs import NEIGHBOR_OPERATIONS, Exchanges
+from tests.support.pairs import Exchanges
 
 
 def check_constants_have_no_backward(adapter: Adapter) -> None:
     exchanges = Exchanges.create(adapter)
     ring = exchanges.ring
     x = torch.ones(2, 2, device=ring.device)
-    for name, operation in NEIGHBOR_OPERATIONS.items():
-        assert not any(y.requires_grad for y in operation.call(exchanges, x, x)), name
+    line = exchanges.line
+    results = [
+        *ring.shift((x, x.long())),
+        ring.shift(x, -2, async_op=True).wait(),
+        line.shift(x, shapes="discover"),
+        *line.exchange(to_left=x, to_right=x, async_op=True).wait(),
+        line.halo_exchange(x, {0: "ring"}),
+        *exchanges.graph.neighbor_allgather(x),
+        *(block for each in (ring, line) for _, block in each.ring_pass(x)),
+    ]
+    assert not any(y.requires_grad for y in results)
     for _ in range(100):
         ring.shift(x, async_op=True)  # Nobody waits for these.
     envelopes = ring._endpoint.communicator.progress.last_sent

@@ -18,7 +18,7 @@ from torch.utils.flop_counter import FlopCounterMode
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Ring, functional
 from collectives.errors import ArgumentError
-from collectives.nn import ClipLoss, SigLipLoss, ring_attention
+from collectives.nn import ClipLoss, SigLipLoss, gradient_cache, ring_attention
 from collectives.testing import simulate
 from tests.support.fake_world import fake_world
 from tests.support.operations import IRREGULAR, OPERATIONS, Operation, example
@@ -235,3 +235,22 @@ def test_a_compiled_model_leaves_no_trace(rank: int) -> None:
             torch.compile(lambda x: exchange.all_reduce([x, 1]), backend="aot_eager")(meta)
         check_untouched(exchange)
     assert model(new_input()).eq(4).all()
+
+
+@each_mode
+def test_gradient_cache_counts_the_flops_of_a_real_run(mode: Mode) -> None:
+    def count_flops() -> int:
+        with FlopCounterMode(display=False) as counter:
+            gradient_cache(torch.nn.Linear(4, 4), torch.ones(8, 4), chunk_size=4).sum().backward()
+        return counter.get_total_flops()
+
+    expected = count_flops()
+    with mode():
+        assert count_flops() == expected
+
+
+def test_rank_without_a_loss_calls_backward_on_the_fake_backend() -> None:
+    with fake_world(1, 2):
+        exchange = Exchange(Ring, RawDDPAdapter(device="cpu"))
+        assert exchange.gather(new_input(), 0) is None
+        exchange.join(torch.zeros(())).backward()

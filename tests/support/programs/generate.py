@@ -1,4 +1,4 @@
-"""Draws programs. Each rule that restricts them is a limit that the documentation states.
+"""Draws programs. The rules that restrict them follow the limits of torch and of the library.
 
 Each program first selects some features, and then uses those often. Two features then meet more
 often than if every statement chose from all of them (Groce et al. 2012, "Swarm testing").
@@ -53,7 +53,7 @@ def programs(
     def prepend_step() -> None:
         steps.insert(0, _StepWriter(features).write(before=steps[0].ending if steps else None))
 
-    choose.repeat(prepend_step, 1, features.length / 2, features.length / 2)
+    choose.repeat(prepend_step, 1, features.length, features.length / 2)
     algorithm = choose.one_of(["direct", "direct", "ring", "doubling"])
     return Program(size, frozen, steps, algorithm, choose.one_of(range(50)), uses_ddp, breaks)
 
@@ -347,9 +347,9 @@ class _StepWriter:
         outer_body, self.body = self.body, []
         num_owed = len(self.owed)
         is_sealed = reentrant and features.breaks is not Limit.PENDING
-        outside: list[Call] = []
+        started_before = list(self.in_flight)
         if is_sealed:
-            outside, self.in_flight = self.in_flight, []
+            self.in_flight = []
 
         self.enclosing.append(reentrant)
         communicates = not choose.chance(0.15)
@@ -359,10 +359,12 @@ class _StepWriter:
             self.wait(choose.some_of(self.in_flight, 0.5))
         if is_sealed:
             self.wait(self.in_flight)
-            self.in_flight = outside
+            self.in_flight = started_before
         calls = [x for x in flattened(self.body) if isinstance(x, Call)]
         is_outer = any(isinstance(x, Checkpoint) for x in self.body)
-        is_joined = not (reentrant or is_outer) and all(self.is_joined(call.api) for call in calls)
+        waits_for_outside = communicates and any(x not in self.in_flight for x in started_before)
+        is_simple = not (reentrant or is_outer or waits_for_outside)
+        is_joined = is_simple and all(self.is_joined(call.api) for call in calls)
         self.enclosing.pop()
         self.needs_backward |= reentrant or (features.ranks_differ and not is_joined)
 

@@ -5,12 +5,14 @@ from __future__ import annotations
 import warnings
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from itertools import chain, takewhile
 from pathlib import Path
 from unittest.mock import patch
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
+from torch.utils.checkpoint import CheckpointError
 
 import collectives
 from adapters.raw_ddp import RawDDPAdapter
@@ -19,7 +21,7 @@ from collectives.errors import CollectivesError
 from collectives.testing import simulate
 
 from .operations import SameLoss
-from .program import Call, Checkpoint, Grad, Limit, Program, Trace, flattened
+from .program import Call, Checkpoint, Grad, Limit, Program, Statement, Trace, Wait, flattened
 from .ranks import run_on_rank
 from .reference import run_in_one_process
 
@@ -31,6 +33,7 @@ NOT_RECOMPUTED = "A reentrant checkpoint whose inputs are all constants"
 ZEROS = "A gradient is zero instead of `None`"  # See _may_have_zeros.
 SILENT = (SKIPPED, OTHER_PASS, NOT_RECOMPUTED, ZEROS)
 
+_NO_TRAINED_OUTPUT = "none of output has requires_grad=True"  # From a reentrant checkpoint.
 _THRESHOLDS = {"direct": {}, "ring": {"MAX_DIRECT_BYTES": 0}, "doubling": {"MAX_DIRECT_RANKS": 1}}
 
 
@@ -40,8 +43,9 @@ def check_simulated(program: Program) -> str:
     with _settings(program) as caught:
         try:
             found = simulate(program.size, run_on_rank, program, seed=program.schedule)
-        except (CollectivesError, RuntimeError):
-            if program.breaks is None:
+        except (CollectivesError, RuntimeError) as error:
+            is_clear = isinstance(error, CollectivesError | CheckpointError)
+            if program.breaks is None or not (is_clear or _NO_TRAINED_OUTPUT in str(error)):
                 raise
             return "raises"
     difference = next(_differences(program, found, expected), None)
@@ -49,6 +53,9 @@ def check_simulated(program: Program) -> str:
         assert not caught, caught[0].message
     if difference is None:
         return "exact"
+    # Until the first gradient is taken, no limit can explain a difference.
+    first_pass = takewhile(lambda x: not isinstance(x, Grad), program.steps[0].body)
+    assert not list(_wrong_results(list(flattened(first_pass)), found, expected))
     if any(Path(w.filename).is_relative_to(collectives.__path__[0]) for w in caught):
         return "warns"
     excuse = _find_excuse(program, [str(warning.message) for warning in caught])
@@ -96,22 +103,32 @@ def _differences(program: Program, found: list[Trace], expected: list[Trace]) ->
     for rank, (own, right) in enumerate(zip(found, expected, strict=True)):
         for name, gradient in right.gradients.items():
             pair = [own.gradients[name], gradient]
-            if may_have_zeros and all(x is None or not x.any() for x in pair):
+            if may_have_zeros and gradient is None and not (pair[0] is None or pair[0].any()):
                 continue
             if not _is_close(*pair, equal_nan=False):
                 yield f"{name} on rank {rank} is\n{pair[0]}\ninstead of\n{gradient}"
-        for name, results in own.results.items():
-            references = right.results[name]
-            if len(results) != len(references) or not all(map(_is_close, results, references)):
-                yield f"{name} on rank {rank} receives\n{results}\ninstead of\n{references}"
+    yield from _wrong_results(program.statements, found, expected)
     if program.breaks is None:
         yield from _wrong_flags(program, found, expected)
+
+
+def _wrong_results(
+    statements: Sequence[Statement], found: list[Trace], expected: list[Trace]
+) -> Iterator[str]:
+    waited = {name for x in statements if isinstance(x, Wait) for name in x.orders[0]}
+    calls = [x for x in statements if isinstance(x, Call)]
+    names = [n for x in calls if not x.waits_later or x.targets[0] in waited for n in x.targets]
+    for rank, (own, right) in enumerate(zip(found, expected, strict=True)):
+        for name in names:
+            results, references = own.results[name], right.results[name]
+            if len(results) != len(references) or not all(map(_is_close, results, references)):
+                yield f"{name} on rank {rank} receives\n{results}\ninstead of\n{references}"
 
 
 def _is_close(x: Tensor | None, y: Tensor | None, *, equal_nan: bool = True) -> bool:
     if x is None or y is None:
         return x is y
-    return x.shape == y.shape and torch.allclose(x, y, rtol=1e-10, atol=1e-12, equal_nan=equal_nan)
+    return x.shape == y.shape and torch.allclose(x, y, rtol=1e-12, atol=1e-12, equal_nan=equal_nan)
 
 
 def _may_have_zeros(program: Program) -> bool:
@@ -124,7 +141,7 @@ def _may_have_zeros(program: Program) -> bool:
         or any(isinstance(call.operation, SameLoss) for call in calls)
         or (creates_graph and any(call.api == "functional" for call in calls))
         # In one process, torch.cat cuts an empty vector off the graph of a second derivative.
-        or (creates_graph and any(call.operation.is_flat for call in calls))
+        or (creates_graph and any(x.operation.is_flat and x.operation.is_collective for x in calls))
     )
 
 
@@ -140,5 +157,8 @@ def _wrong_flags(program: Program, found: list[Trace], expected: list[Trace]) ->
             right_inputs, right = zip(*(trace.flags[target] for trace in expected), strict=True)
             if call.operation.is_plain_autograd() and not any(inputs) and any(map(any, results)):
                 yield f"the input for {target} is a constant, but requires_grad is {results}"
-            if call.operation.is_collective and inputs == right_inputs and results != right:
+            pairs = zip(chain(*results), chain(*right), strict=True)
+            is_lost = any(needed and not flag for flag, needed in pairs)
+            is_extra = call.operation.is_collective and results != right
+            if inputs == right_inputs and (is_lost or is_extra):
                 yield f"for {target}, requires_grad is {results} instead of {right}"

@@ -95,7 +95,7 @@ class Operation(ABC):
         """Return the arguments that select the grid."""
         if api is functional:
             return {} if self.is_collective else {"periodic": self.grid.wraps}
-        return {"axis": self.grid.axis} if len(self.grid.shape) > 1 else {}
+        return {"axis": f"axis{self.grid.axis}"} if len(self.grid.shape) > 1 else {}
 
     @property
     def shapes(self) -> str:
@@ -245,7 +245,9 @@ class Neighborhood(Operation):
         if self.kind == "allreduce":
             floats = tree if isinstance(tree, Tensor) else tree[::2]
             return [api.neighbor_allreduce(floats, [0.5] * (1 + incoming))]
-        outgoing = sum(source == rank for source, _ in self.edges) if self.edges else incoming
+        if not self.edges:
+            return api.neighbor_alltoall([tree] * incoming)
+        outgoing = sum(source == rank for source, _ in self.edges)
         return api.neighbor_alltoall([tree] * outgoing, like=[tree] * incoming)
 
     def unpack(self, returned: Any) -> Sequence[Any]:
@@ -319,13 +321,12 @@ class HaloReduce(HaloExchange):
 
     def reference(self, xs: Tensors, rank: int) -> Tensors:
         """Take the adjoint of the halo exchange, as autograd computes it."""
-        records = torch.is_grad_enabled()
-        with torch.enable_grad():
-            tiles = [xs[0].new_zeros(rows, COLUMNS) for rows in self.rows]
-            tiles[rank].requires_grad_()
-            padded = [HaloExchange.reference(self, tiles, r)[0] for r in self.grid.ranks]
+        tiles = [xs[0].new_zeros(rows, COLUMNS) for rows in self.rows]
+        tiles[rank].requires_grad_()
+        padded = [HaloExchange.reference(self, tiles, r)[0] for r in self.grid.ranks]
         near = [r for r in self.grid.ranks if padded[r].requires_grad]
         outputs = [padded[r] for r in near]
+        records = any(xs[r].requires_grad for r in near)
         return torch.autograd.grad(
             outputs, tiles[rank], [xs[r] for r in near], create_graph=records
         )
@@ -445,7 +446,7 @@ class AllToAll(Operation):
 
 @dataclass
 class Broadcast(Operation):
-    """Without ``has_placeholder``, the other ranks of an Exchange pass ``None``."""
+    """Without ``has_placeholder``, the other ranks of an Exchange pass ``None`` or a stub."""
 
     root: int
     has_placeholder: bool
@@ -463,7 +464,8 @@ class Broadcast(Operation):
         if self.has_placeholder or api is functional:
             return method(tree, self.root, shapes=self.shapes, **self.where(api))
         is_root = self.grid.position(rank) == self.root
-        return method(tree if is_root else None, self.root, **self.where(api))
+        other = tree[:1] if isinstance(tree, tuple) else None
+        return method(tree if is_root else other, self.root, **self.where(api))
 
     def reference(self, xs: Tensors, rank: int) -> Tensors:
         return [self.grid.line(xs, rank)[self.root]]
@@ -506,7 +508,8 @@ class GatherOrEmpty(Gather):
     apis = ("functional",)
 
     def reference(self, xs: Tensors, rank: int) -> Tensors:
-        return super().reference(xs, rank) or [xs[rank][:0]]
+        empty = torch.zeros_like(xs[rank][:0], requires_grad=xs[rank].requires_grad)
+        return super().reference(xs, rank) or [empty]
 
 
 @dataclass

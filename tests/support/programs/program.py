@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 
 from .local import LEAVES, PARAMETERS, ROWS, Expression, make_leaf
-from .operations import Operation
+from .operations import Gather, Operation, Permute, Shift
 
 Names = tuple[str, ...]
 Ranks = tuple[int, ...]
@@ -205,6 +205,14 @@ class Program:
     @property
     def statements(self) -> list[Statement]:
         return [statement for step in self.steps for statement in flattened(step.body)]
+
+    def expects_backward(self, step: Step) -> bool:
+        """Return whether even a frozen rank may call ``backward()``, as a pipeline's stage does."""
+        if self.size == 1 or not step.joins or any(isinstance(x, Join) for x in step.body):
+            return False
+        calls = [x for x in step.body if isinstance(x, Call) and x.api == "exchange"]
+        recorded = [call.operation for call in calls if not call.no_grad and not call.waits_later]
+        return any(isinstance(operation, Shift | Permute | Gather) for operation in recorded)
 
     def make_leaves(self, rank: int, device: torch.device) -> dict[str, Tensor]:
         leaves = {}

@@ -59,7 +59,9 @@ class _OneRank(nn.Module):
             if step.ending == "exchange.grad":
                 inputs = {name: self.leaves[name] for name in GRAD_INPUTS}
                 self.grad(self.ring.grad, loss, inputs, f"step {index}")
-            elif step.ending != "no backward" and loss.requires_grad:
+            elif step.ending != "no backward" and (
+                loss.requires_grad or self.program.expects_backward(step)
+            ):
                 losses.append(loss)
             if step.ending == "backward":
                 while losses:
