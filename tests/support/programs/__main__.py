@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import gc
 import random
 from collections import Counter
 
@@ -20,6 +21,7 @@ def main() -> None:
     parser.add_argument("--seed", type=int, default=random.randrange(10**6))
     options = parser.parse_args()
     print(f'To repeat this run: make programs ARGS="{options.count} --seed {options.seed}"')
+    gc.set_threshold(50_000)  # As in conftest.py.
     outcomes: dict[str, str] = {}  # By program, because Hypothesis draws some programs twice.
     progress = tqdm(total=options.count, unit=" programs", mininterval=2)
 

@@ -267,6 +267,8 @@ class _StepWriter:
             kinds = [kind for kind in kinds if kind.has_async]
         if features.ranks_differ or features.breaks:
             kinds = [kind for kind in kinds if kind is not SameLoss]
+        elif api == "functional" and not features.has_grad and choose.chance(0.4):
+            kinds = [SameLoss]  # Few programs allow these functions.
         operation = choose.one_of(kinds).draw(choose, self.grid(api))
         operation.is_flat = operation.takes_vectors() and choose.chance(0.25)
         may_only_send = self.is_joined(api) and not features.needs_equal_graphs
