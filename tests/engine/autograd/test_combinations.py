@@ -184,3 +184,15 @@ def test_exchange_without_gradients_in_a_joined_first_pass_has_some_in_the_secon
         return x.grad
 
     assert simulate(2, program) == [2, 3]
+
+
+def test_sending_the_loss_of_the_previous_step_causes_no_warning() -> None:
+    def program(adapter: Adapter) -> Tensor | None:
+        exchange = Exchange(Ring, adapter)
+        x = torch.tensor(3.0, requires_grad=True)
+        loss = x.square()
+        loss.backward()
+        exchange.gather(loss, 0)
+        return exchange.grad(x.square(), x)[0]
+
+    assert simulate(2, program) == [6, 6]

@@ -26,19 +26,24 @@ def main() -> None:
     progress = tqdm(total=options.count, unit=" programs", mininterval=2)
 
     def check(program: Program) -> None:
+        if str(program) in outcomes:
+            return
         try:
             outcome = check_simulated(program)
         except Exception:
             if not progress.disable:
                 progress.close()
-                print(f"Program {progress.n + 1} has failed. Shrinking takes up to five minutes.")
+                print(f"Program {progress.n + 1} has failed:\n{program}\n\n{program!r}\n")
+                print("Shrinking takes up to five minutes.", flush=True)
             raise
         kind = f"perhaps {program.breaks.value}" if program.breaks else "correct"
         outcomes[str(program)] = f"{kind}: {outcome}"
         progress.update()
 
     limits = [None] * 2 * len(Limit) + list(Limit)
-    search(programs(limits=limits), check, options.count, options.seed)
+    seeds = random.Random(options.seed)
+    while (missing := options.count - len(outcomes)) > 0:
+        search(programs(limits=limits), check, missing + 1, seeds.randrange(2**32))
     progress.close()
     for outcome, count in sorted(Counter(outcomes.values()).items()):
         print(f"{count:6}  {outcome}")
