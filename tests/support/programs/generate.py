@@ -270,7 +270,9 @@ class _StepWriter:
         elif api == "functional" and not features.has_grad and choose.chance(0.4):
             kinds = [SameLoss]  # Few programs allow these functions.
         operation = choose.one_of(kinds).draw(choose, self.grid(api))
-        operation.is_flat = operation.takes_vectors() and choose.chance(0.25)
+        # In torch, a second derivative does not reach an empty part of a vector that was split.
+        allows_vectors = operation.takes_vectors() and not features.needs_equal_graphs
+        operation.is_flat = allows_vectors and choose.chance(0.25)
         may_only_send = self.is_joined(api) and not features.needs_equal_graphs
         lacks_join = operation.needs_join(api) and not may_only_send
         lacks_reference = features.has_grad and not operation.is_plain_autograd()
