@@ -367,10 +367,11 @@ class _StepWriter:
         calls = [x for x in flattened(self.body) if isinstance(x, Call)]
         is_outer = any(isinstance(x, Checkpoint) for x in self.body)
         waits_for_outside = communicates and any(x not in self.in_flight for x in started_before)
-        is_simple = not (reentrant or is_outer or waits_for_outside)
+        has_no_grad = any(call.no_grad for call in calls)
+        is_simple = not (reentrant or is_outer or waits_for_outside or has_no_grad)
         is_joined = is_simple and all(self.is_joined(call.api) for call in calls)
         self.enclosing.pop()
-        self.needs_backward |= reentrant or (features.ranks_differ and not is_joined)
+        self.needs_backward |= reentrant or not (is_joined or features.needs_equal_graphs)
 
         # Without a join, a trained layer at the end makes all ranks recompute the whole block.
         needs_layer = not is_joined or not communicates
