@@ -38,6 +38,7 @@ def gather(exchange: Exchange, x: Tensor) -> Tensor:
 
 CALLS: dict[str, Call] = {
     "shift": lambda e, x: e.shift(x, axis=AXIS),
+    "permute": lambda e, x: e.permute(x, [(0, 2), (2, 1)], axis=AXIS),
     "exchange": lambda e, x: torch.cat(e.exchange(to_left=x, to_right=2 * x, axis=AXIS)),
     "ring_pass": lambda e, x: torch.cat([block for _, block in e.ring_pass(x, axis=AXIS)]),
     "halo_exchange": lambda e, x: e.halo_exchange(x, {0: AXIS}, (1, 2)),

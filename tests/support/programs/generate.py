@@ -254,6 +254,8 @@ class _StepWriter:
         shape: tuple[int, ...] = (size,)
         if api == "exchange" and self.choose.chance(0.6 if size == 4 else 0.15):
             shape = (2, size // 2) if size % 2 == 0 else (1, size)
+            if self.choose.chance(0.25):
+                shape = tuple(self.choose.shuffled([*shape, 1]))
         periodic = tuple(not self.choose.chance(0.5) for _ in shape)
         return Grid(shape, periodic, self.choose.one_of(range(len(shape))))
 

@@ -138,20 +138,28 @@ class Shift(Operation):
 
 @dataclass
 class Permute(Operation):
+    """With ``is_along_axis``, the pairs are coordinates."""
+
     pairs: Pairs
+    is_along_axis: bool
 
     has_async = True
 
     @classmethod
     def draw(cls, choose: Choices, grid: Grid) -> Self:
-        pairs = list(enumerate(choose.shuffled(grid.ranks[::-1])))
-        return cls(grid, any_rows(choose, grid), choose.some_of(pairs, 0.7))
+        is_along_axis = len(grid.shape) > 1 and choose.chance(0.7)
+        members = range(grid.length) if is_along_axis else grid.ranks
+        pairs = list(enumerate(choose.shuffled(members[::-1])))
+        return cls(grid, any_rows(choose, grid), choose.some_of(pairs, 0.7), is_along_axis)
 
     def call(self, api: Any, rank: int, tree: Any, **options: Any) -> Any:
+        if self.is_along_axis:
+            options |= self.where(api)
         return api.permute(tree, self.pairs, shapes=self.shapes, **options)
 
     def reference(self, xs: Tensors, rank: int) -> Tensors:
-        sources = {destination: source for source, destination in self.pairs}
+        ranks = self.grid.line(self.grid.ranks, rank) if self.is_along_axis else self.grid.ranks
+        sources = {ranks[destination]: ranks[source] for source, destination in self.pairs}
         return [arriving(xs, sources.get(rank), rank)]
 
 
@@ -368,21 +376,30 @@ class AllGather(Operation):
 @dataclass
 class AllReduce(Operation):
     op: str
+    further_axes: Sizes
 
     has_async = True
     is_collective = True
 
     @classmethod
     def draw(cls, choose: Choices, grid: Grid) -> Self:
-        return cls(grid, even_rows(choose, grid), choose.one_of(["sum", *REDUCTIONS]))
+        op = choose.one_of(["sum", *REDUCTIONS])
+        others = [axis for axis in range(len(grid.shape)) if axis != grid.axis]
+        return cls(grid, even_rows(choose, grid), op, choose.some_of(others, 0.5))
 
     def call(self, api: Any, rank: int, tree: Any, **options: Any) -> Any:
         if self.op == "mean" and isinstance(tree, tuple):
             tree = tree[::2]  # Integers have no mean.
-        return api.all_reduce(tree, self.op, **self.where(api), **options)
+        options |= self.where(api)
+        if self.further_axes:
+            options["axis"] = (options["axis"], *self.further_axes)
+        return api.all_reduce(tree, self.op, **options)
 
     def reference(self, xs: Tensors, rank: int) -> Tensors:
-        return [REDUCTIONS[self.op](torch.stack(self.grid.line(xs, rank)), 0)]
+        members = [rank]
+        for axis in map(self.grid.along, (self.grid.axis, *self.further_axes)):
+            members = [other for member in members for other in axis.line(axis.ranks, member)]
+        return [REDUCTIONS[self.op](torch.stack([xs[member] for member in members]), 0)]
 
 
 @dataclass
