@@ -242,7 +242,7 @@ def test_gradient_cache_counts_the_flops_of_a_real_run(mode: Mode) -> None:
     def count_flops() -> int:
         with FlopCounterMode(display=False) as counter:
             gradient_cache(torch.nn.Linear(4, 4), torch.ones(8, 4), chunk_size=4).sum().backward()
-        return counter.get_total_flops()
+        return int(counter.get_total_flops())
 
     expected = count_flops()
     with mode():
