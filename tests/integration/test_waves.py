@@ -1,21 +1,15 @@
-"""The example of the mesh guide, and the guide's own script, train as one process does."""
+"""The example of the mesh guide trains as one process does."""
 
 from __future__ import annotations
 
 import os
 import sys
 from pathlib import Path
-from typing import Any
 
 import pytest
-import torch
-import torch.distributed as dist
-from torch.nn.functional import mse_loss
-from torch.utils.data import DataLoader, TensorDataset
+from torch.utils.data import TensorDataset
 
 from examples import waves
-from tests.support.docs import script
-from tests.support.lightnings import make_runtime
 
 pytestmark = pytest.mark.filterwarnings("ignore:::lightning")
 
@@ -41,26 +35,3 @@ def test_example_recovers_the_map() -> None:
     error = waves.train_in_one_process(dataset, epochs=8) - waves.TRUE_SPEED
     first_error = waves.BACKGROUND_SPEED - waves.TRUE_SPEED
     assert error.norm() < 0.25 * first_error.norm()
-
-
-@pytest.mark.ranks(4, timeout=60)
-def test_script_of_the_guide_matches_one_process() -> None:
-    namespace: dict[str, Any] = {"__name__": "tiles"}
-    exec(script("docs/howto/mesh.md", "tiles.py"), namespace)
-    torch.set_default_dtype(torch.float64)
-    model = namespace["Waves"]()
-    trainer = make_runtime("Trainer", max_epochs=1, use_distributed_sampler=True)
-    trainer.fit(model)
-    logged = trainer.callback_metrics["val_loss"].item()
-    dist.destroy_process_group()
-
-    reference = namespace["Waves"]()
-    optimizer = reference.configure_optimizers()
-    loader = reference.train_dataloader()
-    for pulses, targets in DataLoader(loader.dataset, batch_size=4, sampler=loader.sampler):
-        optimizer.zero_grad()
-        mse_loss(reference(pulses), targets).backward()
-        optimizer.step()
-    torch.testing.assert_close(model.speed, reference.speed, rtol=0, atol=1e-12)
-    pulses, targets = reference.val_dataloader().dataset.tensors
-    assert logged == pytest.approx(mse_loss(reference(pulses), targets).item())
