@@ -190,15 +190,3 @@ def _unscale(
         overflows += found.to(overflows.device)
     with torch.no_grad():
         return {overflows.device: exchange.all_reduce(overflows, "max")}
-
-
-def checksums(tensors: Iterable[Tensor]) -> list[int]:
-    """Return integers that are equal for equal tensors. This synchronizes the device."""
-    sums = []
-    for x in tensors:
-        # Unlike a sum of floats, a sum of integers does not depend on the order of its terms.
-        dtype = torch.int32 if x.dtype.itemsize >= 4 else torch.uint8
-        # The view needs a last stride of 1, which a new dimension provides without a copy.
-        bits = x.detach().unsqueeze(-1).view(dtype)
-        sums.append(int(bits.sum(dtype=dtype)))
-    return sums

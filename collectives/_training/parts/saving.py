@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 from torch import nn
 from torch.optim import Optimizer
 
+from ..._utils.reporting import rank_error
 from ...errors import CheckpointError
 from ..agreement import gather_integers, meet_despite_failure, run_on_all_ranks
 from .checkpoint import agree_on_path, gather_whole, select_own
@@ -19,7 +20,7 @@ from .entries import WHOLE_MODEL, Catalog
 from .state import find_parts
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Mapping, Sequence
 
     from .checkpoint import Checkpoint, Path, Scopes
     from .entries import Scope
@@ -98,10 +99,31 @@ def read_own_checkpoint(
 
 
 def match_optimizers(
-    parts: PartsState, checkpoint: Checkpoint, state: Mapping[str, Any]
-) -> Checkpoint:
-    """Fit this rank's checkpoint to optimizers that did not yet exist when it was read."""
-    return _name_parameters(parts, Catalog(parts.selection, parts.companion), checkpoint, state)
+    parts: PartsState, states: Sequence[Any], optimizers: Sequence[Optimizer]
+) -> list[Any]:
+    """Fit this rank's saved states to optimizers that did not yet exist when they were read."""
+    world = parts.companion
+    catalog = Catalog(parts.selection, world)
+
+    def match(saved: Any, optimizer: Optimizer) -> Any:
+        if saved != {}:  # Lightning saves an empty dict for a rank without an optimizer.
+            return catalog.name_parameters(saved, optimizer)
+        initial = optimizer.state_dict()
+        if initial and any(group["params"] for group in optimizer.param_groups):
+            raise rank_error(
+                world,
+                "load_checkpoint",
+                "an optimizer has parameters, but gets the state of a rank that had no optimizer",
+                "give a frozen stage an optimizer with an empty group and the options of the other"
+                ' stages, as in Adam([{"params": []}], lr=lr). Then resume on as many ranks as'
+                " saved this checkpoint, and save again",
+                kind=CheckpointError,
+            )
+        return initial
+
+    return run_on_all_ranks(
+        world, "load_checkpoint", lambda: list(map(match, states, optimizers)), CheckpointError
+    )
 
 
 def _name_parameters(
