@@ -16,7 +16,7 @@ import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
-from lightning.pytorch.strategies import ModelParallelStrategy
+from lightning.pytorch import strategies
 from torch import Tensor, nn
 from torch.nn.functional import mse_loss, pad
 from torch.utils.data import DataLoader, DistributedSampler
@@ -27,6 +27,7 @@ from collectives.testing import simulate
 from tests.support import accelerator
 from tests.support.docs import load_function, script
 from tests.support.lightnings import make_runtime
+from tests.support.releases import LOADS_BEFORE_CONFIGURE_MODEL, needs_model_parallel
 
 pytestmark = pytest.mark.filterwarnings("ignore:::lightning")
 
@@ -83,7 +84,7 @@ def check_job(name: str, tiles: tuple[int, int], directory: Path, device: str = 
     if name == "masked":
         strategy = RankLocalStrategy()
     elif name == "learned_map":
-        strategy = ModelParallelStrategy(size, 1, save_distributed_checkpoint=False)
+        strategy = strategies.ModelParallelStrategy(size, 1, save_distributed_checkpoint=False)
     trainer = make_runtime(
         "Trainer", accelerator=device, strategy=strategy, max_epochs=1, use_distributed_sampler=True
     )
@@ -109,6 +110,8 @@ def check_job(name: str, tiles: tuple[int, int], directory: Path, device: str = 
         module.merge((5, 1, 9, 13))
     torch.testing.assert_close(torch.tensor(np.load("prediction.npy")), expected)
     loaded = type(model).load_from_checkpoint("last.ckpt", map_location="cpu")
+    if LOADS_BEFORE_CONFIGURE_MODEL:
+        loaded.configure_model()
     torch.testing.assert_close(loaded.state_dict(), reference.state_dict())
     torch.testing.assert_close(loaded(fields), expected)
 
@@ -120,7 +123,9 @@ def test_job_matches_one_process(world_size: int, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["hosts", "masked", "learned_map"])
+@pytest.mark.parametrize(
+    "name", ["hosts", "masked", pytest.param("learned_map", marks=needs_model_parallel)]
+)
 @pytest.mark.ranks(4, 6, timeout=120)
 def test_recipe_matches_one_process(name: str, world_size: int, tmp_path: Path) -> None:
     """Six ranks are two replicas of three tiles, which a DTensor cuts unlike ``local_slices``."""
@@ -138,10 +143,12 @@ def test_job_matches_one_process_on_gpus(name: str, rows: int, tmp_path: Path) -
 
 
 def check_stencil(
-    tiled: Callable[[Tensor, Exchange[Mesh]], Tensor], whole: Callable[[Tensor], Tensor]
+    tiled: Callable[[Tensor, Exchange[Mesh]], Tensor],
+    whole: Callable[[Tensor], Tensor],
+    batch: tuple[int, ...] = (),
 ) -> None:
     """Compare the values and the gradients of two stencils, on 2 x 3 uneven tiles."""
-    field = torch.randn(7, 10, dtype=torch.float64, requires_grad=True)
+    field = torch.randn(*batch, 7, 10, dtype=torch.float64, requires_grad=True)
     expected = whole(field)
     (gradient,) = torch.autograd.grad(expected.square().sum(), field)
 
@@ -151,7 +158,7 @@ def check_stencil(
         tile = field.detach()[own].requires_grad_()
         actual = tiled(tile, exchange)
         exchange.join(actual.square().sum()).backward()
-        torch.testing.assert_close(actual, expected[own])
+        torch.testing.assert_close(actual, expected[..., own[-2], own[-1]])
         torch.testing.assert_close(tile.grad, gradient[own])
 
     simulate(6, program)
@@ -179,3 +186,23 @@ def test_wide_halo_lasts_for_several_ticks(ticks: int) -> None:
         return u
 
     check_stencil(partial(load_function(PAGE, "diffuse"), rounds=2, ticks=ticks), whole)
+
+
+def test_bilinear_upsampling() -> None:
+    upsample = load_function(PAGE, "upsample")
+    to_channels = nn.PixelUnshuffle(2)  # The result then has the cells of the input.
+    whole = nn.Sequential(nn.Upsample(scale_factor=2, mode="bilinear"), to_channels)
+    check_stencil(lambda x, exchange: to_channels(upsample(x, exchange)), whole, batch=(1, 2))
+
+
+@pytest.mark.parametrize(
+    ("layer", "dims", "axis"),
+    [
+        (nn.InstanceNorm2d(3), (2, 3), ("y", "x")),
+        (nn.GroupNorm(1, 3, affine=False), (1, 2, 3), ("y", "x")),
+        (nn.BatchNorm2d(3, affine=False, track_running_stats=False), (0, 2, 3), None),
+    ],
+)
+def test_normalization(layer: nn.Module, dims: tuple[int, ...], axis: object) -> None:
+    normalize = partial(load_function(PAGE, "normalize"), dims=dims, axis=axis)
+    check_stencil(lambda x, e: normalize(x, e).sin(), lambda x: layer(x).sin(), batch=(2, 3))
