@@ -145,8 +145,10 @@ def test_large_masks_differ_by_their_order_or_by_one_cell(dtype: torch.dtype) ->
     coast = torch.ones(512, 512).tril().to(dtype)
     island = coast.clone()
     island[0, 2] = 1
-    sums = buffer_checksums(Buffered(a=coast, b=coast.T, c=island, d=coast.T.contiguous()))
-    assert len(set(sums.values())) == 3
+    moved = coast.clone()
+    moved[0, 3] = 1
+    sums = buffer_checksums(Buffered(a=coast, b=coast.T, c=island, d=coast.T.contiguous(), e=moved))
+    assert len(set(sums.values())) == 4
     assert sums["b"] == sums["d"]
 
 
