@@ -158,7 +158,7 @@ def check_stencil(
         tile = field.detach()[own].requires_grad_()
         actual = tiled(tile, exchange)
         exchange.join(actual.square().sum()).backward()
-        torch.testing.assert_close(actual, expected[own])
+        torch.testing.assert_close(actual, expected[..., own[-2], own[-1]])
         torch.testing.assert_close(tile.grad, gradient[own])
 
     simulate(6, program)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import traceback
 from collections.abc import Callable, Sequence
 from functools import cache, partial
 from typing import Any
@@ -34,7 +35,12 @@ Waits = dict[str, Callable[[], Variables]]  # For each call in flight, what give
 
 
 def run_on_rank(adapter: Adapter, program: Program) -> Trace:
-    return _OneRank(adapter, program).run()
+    try:
+        return _OneRank(adapter, program).run()
+    except BaseException as error:
+        # In torch 2.8, a failed checkpoint removes its hooks from the thread that frees its frame.
+        traceback.clear_frames(error.__traceback__)
+        raise
 
 
 class _OneRank(nn.Module):
