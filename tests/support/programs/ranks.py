@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import traceback
 from collections.abc import Callable, Sequence
 from functools import cache, partial
 from typing import Any
@@ -35,12 +34,7 @@ Waits = dict[str, Callable[[], Variables]]  # For each call in flight, what give
 
 
 def run_on_rank(adapter: Adapter, program: Program) -> Trace:
-    try:
-        return _OneRank(adapter, program).run()
-    except BaseException as error:
-        # In torch 2.8, a failed checkpoint removes its hooks from the thread that frees its frame.
-        traceback.clear_frames(error.__traceback__)
-        raise
+    return _OneRank(adapter, program).run()
 
 
 class _OneRank(nn.Module):
