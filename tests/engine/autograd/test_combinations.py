@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch
@@ -197,3 +198,15 @@ def test_sending_the_loss_of_the_previous_step_causes_no_warning() -> None:
         return exchange.grad(x.square(), x)[0]
 
     assert simulate(2, program) == [6, 6]
+
+
+def test_stage_that_only_sends_allocates_no_gradient_for_its_unused_result() -> None:
+    def program(adapter: Adapter) -> None:
+        exchange = Exchange(Ring, adapter)
+        x = torch.ones(1000, requires_grad=exchange.rank == 0)
+        y = exchange.permute(x, [(0, 1)])
+        exchange.join(y.sum() if exchange.rank == 1 else torch.zeros(())).backward()
+
+    with mock.patch.object(torch, "zeros", wraps=torch.zeros) as zeros:
+        simulate(2, program)
+    assert (1000,) not in [call.args[0] for call in zeros.call_args_list]
