@@ -9,7 +9,7 @@ rank + 1, and a positive offset along an axis increases the coordinate.
     >>> Ring(4).right(3), Ring(4).left(0), Ring(4, periodic=False).right(3)
     (0, 3, None)
     >>> Mesh((2, 3), axes=("y", "x")).shift(4, "x", offset=1)
-    Shift(source=3, destination=5)
+    Shift(src=3, dst=5)
 """
 
 from .graph import Graph, Topology

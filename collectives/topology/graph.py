@@ -58,7 +58,7 @@ class Topology(ABC):
         kind = type(self).__name__
         raise TopologyError(
             f"{operation}: expected a Ring or a Mesh for axis={axis!r}, got a {kind} of"
-            f" {self.size} ranks, which has no axes; use permute, neighbor_allreduce or gossip_"
+            f" {self.size} ranks, which has no axes; use permute, neighbor_all_reduce or gossip_"
         )
 
     def mixing_matrix(self) -> NDArray[np.float64]:
@@ -218,7 +218,7 @@ class Graph(Topology):
 
     Args:
         size: The number of ranks.
-        edges: ``(source, destination)`` pairs. Parallel edges and self-loops are allowed.
+        edges: ``(src, dst)`` pairs. Parallel edges and self-loops are allowed.
         weights: One weight per edge, or ``None`` for an unweighted graph.
         self_weights: The weight of each rank's own value. Requires ``weights``. Defaults to 1 minus
             the sum of the rank's incoming weights.
@@ -486,7 +486,7 @@ def _check_edges(edges: Sequence[Sequence[SupportsIndex]], size: int) -> Edges:
     for index, edge in enumerate(given):
         ends = check_sequence("Graph", f"edge {index}", edge)
         if len(ends) != 2:
-            raise TopologyError(f"Graph: edge {index} must be (source, destination), got {ends!r}")
+            raise TopologyError(f"Graph: edge {index} must be (src, dst), got {ends!r}")
         name = f"each end of edge {index}"
         source = check_int("Graph", name, ends[0], low=0, high=last_rank)
         destination = check_int("Graph", name, ends[1], low=0, high=last_rank)

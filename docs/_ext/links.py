@@ -41,7 +41,7 @@ PAGES_WITHOUT_OUR_WORDS = {"reference/functional", "reference/integration", "ref
 SHARED_NAMES = {"all_gather", "all_reduce", "all_to_all", "reduce_scatter"}
 # These modules repeat the names of open_clip or of the methods, or have very general names.
 MODULES_WITHOUT_BARE_NAMES = ("collectives.compat.", "collectives.functional.")
-# This page quotes other libraries, which also have a ClipLoss or a neighbor_allreduce.
+# This page quotes other libraries, which also have a ClipLoss or an all_gather.
 PAGES_WITHOUT_BARE_NAMES = {"alternatives"}
 # On these pages, a call such as gather(tree, destination) is always ours.
 PAGES_OF_OPERATIONS = {"operations", "reference/operations"}

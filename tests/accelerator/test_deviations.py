@@ -21,7 +21,7 @@ from tests.support.operations import OPERATIONS
 
 # All of these are linear, so the expected values of one step can be scaled to any other step.
 LINEAR_OPERATIONS = (
-    *("shift", "exchange", "neighbor_allgather", "ring_pass"),
+    *("shift", "exchange", "neighbor_all_gather", "ring_pass"),
     *("all_gather", "reduce_scatter", "all_reduce", "all_to_all", "broadcast"),
 )
 # Most combinations have the same size in bytes, so NCCL would not notice a mix-up.

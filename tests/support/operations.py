@@ -135,11 +135,11 @@ OPERATIONS: dict[str, Operation] = {
     ),
     "halo_exchange": Operation(lambda e, x: e.halo_exchange(x, {0: "ring"}), with_halo),
     "halo_reduce": Operation(lambda e, x: e.halo_reduce(x, {0: "ring"}), reduced_halo, exact=False),
-    "neighbor_allgather": Operation(
-        lambda e, x: torch.stack(e.neighbor_allgather(x)),
+    "neighbor_all_gather": Operation(
+        lambda e, x: torch.stack(e.neighbor_all_gather(x)),
         lambda xs, r: torch.stack([xs[r - 1], xs[(r + 1) % len(xs)]]),
     ),
-    "neighbor_allreduce": Operation(lambda e, x: e.neighbor_allreduce(x), averaged, exact=False),
+    "neighbor_all_reduce": Operation(lambda e, x: e.neighbor_all_reduce(x), averaged, exact=False),
     "all_gather": Operation(lambda e, x: e.all_gather(x), lambda xs, r: torch.cat(xs)),
     "reduce_scatter": Operation(
         lambda e, x: e.reduce_scatter(x),
@@ -188,7 +188,7 @@ def total(x: Tensor, received: Iterable[Tensor]) -> Tensor:
 
 def scattered(exchange: Exchange, x: Tensor) -> Tensor:
     trees, like = ([x, 2 * x], []) if exchange.rank == 0 else ([], [x, x] * (exchange.rank == 1))
-    return total(x, exchange.neighbor_alltoall(trees, like=like))
+    return total(x, exchange.neighbor_all_to_all(trees, like=like))
 
 
 def gathered(xs: list[Tensor], rank: int) -> Tensor:
@@ -208,16 +208,16 @@ def open_sides(xs: list[Tensor], rank: int) -> Tensor:
 # result depends on the local input as well, so a missing gradient gives a wrong value, not None.
 IRREGULAR: dict[Topology, dict[str, Operation]] = {
     Graph(3, [(0, 1), (0, 1)]): {
-        "neighbor_allgather": Operation(lambda e, x: total(x, e.neighbor_allgather(x)), gathered),
-        "neighbor_allgather, discovering shapes": Operation(
-            lambda e, x: total(x, e.neighbor_allgather(x, shapes="discover")), gathered,
+        "neighbor_all_gather": Operation(lambda e, x: total(x, e.neighbor_all_gather(x)), gathered),
+        "neighbor_all_gather, discovering shapes": Operation(
+            lambda e, x: total(x, e.neighbor_all_gather(x, shapes="discover")), gathered,
             compiles=False,
         ),
-        "neighbor_alltoall": Operation(
+        "neighbor_all_to_all": Operation(
             scattered, lambda xs, r: total(xs[r], [xs[0], 2 * xs[0]] if r == 1 else [])
         ),
-        "neighbor_allreduce": Operation(
-            lambda e, x: e.neighbor_allreduce(x),
+        "neighbor_all_reduce": Operation(
+            lambda e, x: e.neighbor_all_reduce(x),
             lambda xs, r: (xs[1] + 2 * xs[0]) / 3 if r == 1 else xs[r] * 1,
             exact=False,
         ),

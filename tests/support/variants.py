@@ -60,7 +60,7 @@ VARIANTS: dict[str, Call] = {
     "causal attention": partial(attention, zigzag=False),
     "zigzag attention": partial(attention, zigzag=True),
     "ring_pass that skips": lambda e, x: dict(e.ring_pass(x))[0].sin() * x,
-    "neighbor_alltoall": lambda e, x: torch.stack(e.neighbor_alltoall([x, x.sin()])),
+    "neighbor_all_to_all": lambda e, x: torch.stack(e.neighbor_all_to_all([x, x.sin()])),
     "gossip_": gossip,
     "consensus_distance": lambda e, x: x * e.consensus_distance([x.detach()]),
     "even_steps": lambda e, x: torch.stack([e.shift(x) for _ in even_steps(range(2 + e.rank), e)]),

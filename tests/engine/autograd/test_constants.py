@@ -32,7 +32,7 @@ def check_constants_have_no_backward(adapter: Adapter) -> None:
         line.shift(x, shapes="discover"),
         *line.exchange(to_left=x, to_right=x, async_op=True).wait(),
         line.halo_exchange(x, {0: "ring"}),
-        *exchanges.graph.neighbor_allgather(x),
+        *exchanges.graph.neighbor_all_gather(x),
         *(block for each in (ring, line) for _, block in each.ring_pass(x)),
     ]
     assert not any(y.requires_grad for y in results)
@@ -153,7 +153,7 @@ def test_half_precision_sum_needs_one_grad_mode() -> None:
     def program(adapter: Adapter, modes: list[bool]) -> Tensor:
         ring = Exchange(Ring, adapter)
         with torch.set_grad_enabled(modes[ring.rank]):
-            return ring.neighbor_allreduce(torch.ones((), dtype=torch.bfloat16))
+            return ring.neighbor_all_reduce(torch.ones((), dtype=torch.bfloat16))
 
     with pytest.raises(ExchangeMismatch, match=r"no_grad\(\) on all ranks or on none"):
         simulate(2, program, [True, False])

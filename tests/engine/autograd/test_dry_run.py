@@ -102,8 +102,8 @@ def test_open_ends_and_graphs_need_the_fake_backend(rank: int) -> None:
             if "discover" not in name:
                 with fake_world(rank, 3):
                     program(Exchange(topology, RawDDPAdapter(device="cpu")), mode=FakeTensorMode)
-            passes_no_tensor = name == "neighbor_alltoall" and rank > 0
-            if name != "neighbor_allreduce" and not passes_no_tensor:
+            passes_no_tensor = name == "neighbor_all_to_all" and rank > 0
+            if name != "neighbor_all_reduce" and not passes_no_tensor:
                 with pytest.raises(ArgumentError, match="use torch's 'fake' backend"):
                     on_one_rank(program, rank, topology)
 

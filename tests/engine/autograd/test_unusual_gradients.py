@@ -47,7 +47,7 @@ LOOKUPS: dict[str, tuple[Callable[[Exchange, Tensor], Tensor], list[int]]] = {
     "shift": (lambda e, w: look_up(e.shift(w)), [1, 1, 1]),
     "pytree": (lambda e, w: sum(map(look_up, e.shift([w, w])), look_up(w)), [3, 3, 3]),
     "exchange": (lambda e, w: look_up(e.exchange(to_left=w, to_right=w)[0]), [1, 1, 1]),
-    "neighbor_allgather": (lambda e, w: look_up(e.neighbor_allgather(w)[0]), [1, 1, 1]),
+    "neighbor_all_gather": (lambda e, w: look_up(e.neighbor_all_gather(w)[0]), [1, 1, 1]),
     "ring_pass": (lambda e, w: look_up(dict(e.ring_pass(w))[1]), [0, 3, 0]),
     "all_gather": (lambda e, w: look_up(e.all_gather(w)), [3, 0, 0]),
     "broadcast": (lambda e, w: look_up(e.broadcast(w, 1)), [0, 3, 0]),

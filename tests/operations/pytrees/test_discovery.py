@@ -81,7 +81,7 @@ def check_ranks_that_only_receive(adapter: Adapter) -> None:
     exchange = Exchange(lambda n: Graph(n, [(0, rank) for rank in range(1, n)]), adapter)
     batches = [make_batch(20 * rank, exchange.device) for rank in range(1, exchange.size)]
     with torch.no_grad():
-        received = exchange.neighbor_alltoall([] if exchange.rank else batches, shapes="discover")
+        received = exchange.neighbor_all_to_all([] if exchange.rank else batches, shapes="discover")
     assert_same(received, (batches[exchange.rank - 1],) if exchange.rank else ())
 
 
@@ -109,7 +109,7 @@ def test_neighbors_exchange_python_values(shapes: Any, size: int) -> None:
         right = tree((ring.rank + 1) % size)
         assert_same(ring.shift(own, shapes=shapes), left)
         assert_same(ring.shift(own, shapes=shapes, async_op=True).wait(), left)
-        assert_same(ring.neighbor_allgather(own, shapes=shapes), (left, right))
+        assert_same(ring.neighbor_all_gather(own, shapes=shapes), (left, right))
         assert ring.exchange(to_left="text", to_right=None, shapes=shapes) == (None, "text")
         for source, block in ring.ring_pass(own, shapes=shapes):
             assert_same(block, tree(source))
@@ -120,7 +120,7 @@ def test_neighbors_exchange_python_values(shapes: Any, size: int) -> None:
     simulate(size, program)
 
 
-@pytest.mark.parametrize("operation", ["all_to_all", "reduce_scatter", "neighbor_allreduce"])
+@pytest.mark.parametrize("operation", ["all_to_all", "reduce_scatter", "neighbor_all_reduce"])
 def test_operations_without_python_values_accept_an_empty_list(operation: str) -> None:
     def program(adapter: Adapter) -> object:
         return getattr(Exchange(Ring, adapter), operation)({"x": torch.ones(2), "rest": []})["rest"]

@@ -210,7 +210,7 @@ MISMATCHES = {
 }
 
 
-@pytest.mark.parametrize("operation", ["shift", "all_reduce", "neighbor_allreduce"])
+@pytest.mark.parametrize("operation", ["shift", "all_reduce", "neighbor_all_reduce"])
 @pytest.mark.parametrize("case", MISMATCHES)
 @pytest.mark.parametrize("size", [2, 3])
 def test_different_structures_raise_a_mismatch(size: int, case: str, operation: str) -> None:

@@ -249,14 +249,14 @@ class Neighborhood(Operation):
     def call(self, api: Any, rank: int, tree: Any, **options: Any) -> Any:
         incoming = len(self.sources(rank))
         if self.kind == "allgather":
-            return api.neighbor_allgather(tree)
+            return api.neighbor_all_gather(tree)
         if self.kind == "allreduce":
             floats = tree if isinstance(tree, Tensor) else tree[::2]
-            return [api.neighbor_allreduce(floats, [0.5] * (1 + incoming))]
+            return [api.neighbor_all_reduce(floats, [0.5] * (1 + incoming))]
         if not self.edges:
-            return api.neighbor_alltoall([tree] * incoming)
+            return api.neighbor_all_to_all([tree] * incoming)
         outgoing = sum(source == rank for source, _ in self.edges)
-        return api.neighbor_alltoall([tree] * outgoing, like=[tree] * incoming)
+        return api.neighbor_all_to_all([tree] * outgoing, like=[tree] * incoming)
 
     def unpack(self, returned: Any) -> Sequence[Any]:
         return list(returned)
