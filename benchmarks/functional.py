@@ -1,4 +1,4 @@
-"""Times both passes of ``collectives.functional`` against torch's functional collectives."""
+"""Times both passes of ``collectives.functional`` against direct messages and torch's calls."""
 
 from __future__ import annotations
 
@@ -14,10 +14,11 @@ from torch import Tensor
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring, functional
 
-from .exchange import BASELINE, REPEAT, TRANSPORTS, Call, compare, format_results, make_group
+from . import direct
+from .exchange import BASELINE, REPEAT, TRANSPORTS, compare, format_results, make_group
 from .harness import MIB, NotMeasuredError, Times, run_ranks
 
-ROUNDS = 9
+FUNCOL = "torch's functional"
 SIZES = {"512 B": 512, "1 MiB": MIB}
 
 Collective = Callable[..., Tensor]  # It takes a tensor, and the keyword "group".
@@ -50,22 +51,28 @@ def wait(result: Tensor) -> Tensor:
     return arrived
 
 
-# For each row: our function, and the baseline.
-COLLECTIVES: dict[str, tuple[Collective, Collective]] = {
-    "all_gather": (functional.all_gather, torch_all_gather),
-    'all_gather(shapes="same")': (partial(functional.all_gather, shapes="same"), torch_all_gather),
-    "reduce_scatter": (functional.reduce_scatter, torch_reduce_scatter),
-    "all_reduce": (functional.all_reduce, torch_all_reduce),
-    "all_to_all": (functional.all_to_all, torch_all_to_all),
-    'all_to_all(shapes="same")': (partial(functional.all_to_all, shapes="same"), torch_all_to_all),
+# For each row: our function, the baseline, and torch's function.
+COLLECTIVES: dict[str, tuple[Collective, direct.Map, Collective]] = {
+    "all_gather": (functional.all_gather, direct.all_gather, torch_all_gather),
+    'all_gather(shapes="same")': (
+        partial(functional.all_gather, shapes="same"),
+        direct.all_gather,
+        torch_all_gather,
+    ),
+    "reduce_scatter": (functional.reduce_scatter, direct.reduce_scatter, torch_reduce_scatter),
+    "all_reduce": (functional.all_reduce, direct.all_reduce, torch_all_reduce),
+    "all_to_all": (functional.all_to_all, direct.all_to_all, torch_all_to_all),
+    'all_to_all(shapes="same")': (
+        partial(functional.all_to_all, shapes="same"),
+        direct.all_to_all,
+        torch_all_to_all,
+    ),
 }
 
 
-def both_passes(
-    collective: Collective, group: dist.ProcessGroup | None, x: Tensor, gradient: Tensor
-) -> tuple[Tensor, Tensor]:
+def both_passes(collective: direct.Map, x: Tensor, gradient: Tensor) -> tuple[Tensor, Tensor]:
     """Return the result of a collective, and the gradient of its input."""
-    result = collective(x, group=group)
+    result = collective(x)
     (x_gradient,) = torch.autograd.grad(result, x, gradient)
     return result, x_gradient
 
@@ -79,19 +86,20 @@ def measure_collectives() -> dict[str, Times]:
     results = {}
     for size, num_bytes in SIZES.items():
         x = torch.randn(num_bytes // torch.float32.itemsize, requires_grad=True)
-        for operation, (ours, theirs) in COLLECTIVES.items():
-            gradient = torch.randn_like(theirs(x, group=world))
-            baseline = partial(both_passes, theirs, world, x, gradient)
-            calls: dict[str, Call] = {BASELINE: baseline, REPEAT: baseline}
+        for operation, (ours, baseline, torchs) in COLLECTIVES.items():
+            ways = {BASELINE: baseline, REPEAT: baseline}
             for name, group in groups.items():
-                calls[name] = partial(both_passes, ours, group, x, gradient)
+                ways[name] = partial(ours, group=group)
+            ways[FUNCOL] = partial(torchs, group=world)
+            gradient = torch.randn_like(baseline(x))
+            calls = {name: partial(both_passes, way, x, gradient) for name, way in ways.items()}
             title = f"`{operation}`, {size}"
-            results[title] = compare(title, calls, referee, rounds=ROUNDS)
+            results[title] = compare(title, calls, referee)
     return results
 
 
 def report() -> str:
     """Run the collectives on two ranks, and return the table."""
     if not hasattr(funcol, "all_gather_single"):
-        raise NotMeasuredError(f"torch {torch.__version__} lacks the functions of the baseline")
+        raise NotMeasuredError(f"torch {torch.__version__} lacks the functional collectives")
     return format_results(run_ranks(2, measure_collectives)[0])

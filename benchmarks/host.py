@@ -194,7 +194,7 @@ def run_emulated(world_size: int, function: Callable[..., T], *args: object) -> 
         raise NotMeasuredError("it needs the CUDA emulator, which `make bench ARGS=host` provides")
     os.environ[GPU_VARIABLE] = "1"
     # Unless the ranks are forked, 64 processes would each import torch.
-    return launch(world_size, function, args, select_gpu=select_own_machine, start_method="fork")
+    return launch(world_size, function, args, prepare=select_own_machine, start_method="fork")
 
 
 def count_jobs(names: Sequence[str]) -> dict[str, Row]:

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import logging
 import os
+import sys
 import time
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from functools import partial
+from pathlib import Path
 
 import lightning
 import torch
@@ -17,19 +20,34 @@ from torch.utils.data import DataLoader, TensorDataset
 from adapters.lightning import LightningAdapter
 from collectives import Exchange, Ring
 
-from . import pipeline
-from .by_hand import Pair, Swap
-from .exchange import BASELINE, OURS, OVER_GLOO, REPEAT, SAME_HOST, TRANSPORTS, format_results
+from . import by_hand, direct, pipeline
+from .by_hand import Pair
+from .exchange import (
+    BASELINE,
+    BATCHED,
+    OURS,
+    OVER_GLOO,
+    REPEAT,
+    SAME_HOST,
+    TRANSPORTS,
+    format_results,
+)
 from .harness import Times, check_agreement, run_ranks
 
 ROUNDS = 9
-WARM_UP_STEPS = 3
-TIMED_STEPS = 20
+WARM_UP_STEPS = 10
+TIMED_STEPS = 30
 BATCH_SIZE = 32
 WIDTHS = {"512 B": 4, "1 MiB": 8192}  # The features per sample that give a batch this size.
 PLACES = {SAME_HOST: "same host", OVER_GLOO: "gloo"}
+POLICY_TEXT = (
+    "The next row shows what `SCHED_BATCH` gains when the ranks occupy all cores. Its first three"
+    " columns have Linux's default policy, as an ordinary job does. In the last two columns, all"
+    " threads have `SCHED_BATCH`, as after `chrt -b 0 python train.py`."
+)
 
-differentiable_swap: Callable[[Tensor, Tensor], Pair] = Swap.apply
+direct_swap: Callable[[Tensor, Tensor], Pair] = direct.Swap.apply
+batched_swap: Callable[[Tensor, Tensor], Pair] = by_hand.Swap.apply
 
 
 class HandWrittenModel(lightning.LightningModule):
@@ -42,7 +60,7 @@ class HandWrittenModel(lightning.LightningModule):
 
     def swap(self, features: Tensor) -> Pair:
         """Return the features of both neighbors."""
-        return differentiable_swap(features, features)
+        return direct_swap(features, features)
 
     def training_step(self, batch: list[Tensor]) -> Tensor:
         """Record the time, and return the loss."""
@@ -53,6 +71,14 @@ class HandWrittenModel(lightning.LightningModule):
     def configure_optimizers(self) -> torch.optim.Optimizer:
         """Return the optimizer of the example."""
         return torch.optim.SGD(self.parameters(), lr=0.5)
+
+
+class BatchedModel(HandWrittenModel):
+    """The same model with open_clip's exchange, which is what most code has."""
+
+    def swap(self, features: Tensor) -> Pair:
+        """Return the features of both neighbors."""
+        return batched_swap(features, features)
 
 
 class ExchangeModel(HandWrittenModel):
@@ -67,7 +93,12 @@ class ExchangeModel(HandWrittenModel):
         return self.exchange.exchange(to_left=features, to_right=features)
 
 
-MODELS = {BASELINE: HandWrittenModel, REPEAT: HandWrittenModel, OURS: ExchangeModel}
+MODELS = {
+    BASELINE: HandWrittenModel,
+    REPEAT: HandWrittenModel,
+    OURS: ExchangeModel,
+    BATCHED: BatchedModel,
+}
 
 
 def train(name: str, width: int) -> HandWrittenModel:
@@ -83,12 +114,15 @@ def train(name: str, width: int) -> HandWrittenModel:
     return model
 
 
-def measure_width(width: int) -> Times:
-    """Time the models in a rotating order, and check that they learn the same weights."""
-    names = list(MODELS)
+def race_fits(fits: Mapping[str, Callable[[], HandWrittenModel]]) -> Times:
+    """Time the fits in a rotating order, and check that they learn the same weights."""
+    warnings.simplefilter("ignore")
+    logging.disable(logging.INFO)
+    os.environ["LOCAL_RANK"] = str(dist.get_rank())  # This tells Lightning not to launch.
+    names = list(fits)
     times: Times = {name: [] for name in names}
     for _ in range(ROUNDS):
-        models = {name: train(name, width) for name in names}
+        models = {name: fits[name]() for name in names}
         for name, model in models.items():
             check_agreement(name, model.state_dict(), models[BASELINE].state_dict())
             times[name].append((model.starts[-1] - model.starts[WARM_UP_STEPS]) / TIMED_STEPS)
@@ -98,11 +132,28 @@ def measure_width(width: int) -> Times:
 
 def measure_trainer(transport: str) -> dict[str, Times]:
     """Time the step for every size on this rank."""
-    warnings.simplefilter("ignore")
-    logging.disable(logging.INFO)
-    os.environ["LOCAL_RANK"] = str(dist.get_rank())  # This tells Lightning not to launch.
     os.environ["COLLECTIVES_SAME_HOST"] = TRANSPORTS[transport]
-    return {f"{size}, {PLACES[transport]}": measure_width(width) for size, width in WIDTHS.items()}
+    results = {}
+    for size, width in WIDTHS.items():
+        fits = {name: partial(train, name, width) for name in MODELS}
+        results[f"{size}, {PLACES[transport]}"] = race_fits(fits)
+    return results
+
+
+def measure_policies() -> dict[str, Times]:
+    """Time the small step under Linux's default scheduling policy, and under ``SCHED_BATCH``."""
+    # The threads of the library start later, and keep the policy that the library gives them.
+    threads = [int(path.name) for path in Path("/proc/self/task").iterdir()]
+
+    def train_under(policy: int, name: str) -> HandWrittenModel:
+        for thread in threads:
+            os.sched_setscheduler(thread, policy, os.sched_param(0))
+        return train(name, WIDTHS["512 B"])
+
+    fits = {name: partial(train_under, os.SCHED_OTHER, name) for name in (BASELINE, REPEAT, OURS)}
+    for name in (BASELINE, OURS):
+        fits[f"{name}, `SCHED_BATCH`"] = partial(train_under, os.SCHED_BATCH, name)
+    return {"512 B, same host": race_fits(fits)}
 
 
 def report() -> str:
@@ -111,4 +162,9 @@ def report() -> str:
     # The safeguards use the default group, so each transport needs processes of its own.
     for transport in TRANSPORTS:
         results |= run_ranks(2, measure_trainer, transport)[0]
-    return f"{format_results(results)}\n\n{pipeline.report()}"
+    paragraphs = [format_results(results)]
+    if sys.platform == "linux":
+        paragraphs.append(POLICY_TEXT)
+        paragraphs.append(format_results(run_ranks(2, measure_policies)[0]))
+    paragraphs.append(pipeline.report())
+    return "\n\n".join(paragraphs)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Mapping
-from statistics import median
 
 import torch
 
@@ -34,7 +33,7 @@ def race(
         seconds: The target duration of one measurement, which makes 2 to 1,000 calls.
 
     Returns:
-        For each function and round, the median seconds per call on the slowest rank.
+        For each function and round, the mean seconds per call on the slowest rank.
     """
     counts = {}
     for name, call in calls.items():
@@ -52,16 +51,17 @@ def race(
 
 
 def _time_call(exchange: Exchange, call: Callable[[], object], count: int) -> float:
-    """Return the median seconds of ``count`` calls on the slowest rank."""
+    """Return the mean seconds of ``count`` calls on the slowest rank.
+
+    A median would hide what only some calls pay, such as the collection of garbage.
+    """
     call()  # An untimed call absorbs the skew between ranks.
-    times = []
+    start = time.perf_counter()
     for _ in range(count):
-        start = time.perf_counter()
         call()
-        times.append(time.perf_counter() - start)
-    own_median = torch.tensor([median(times)], dtype=torch.float64, device=exchange.device)
-    medians = exchange.all_gather(own_median, shapes="same")
-    return medians.max().item()
+    seconds = (time.perf_counter() - start) / count
+    own_time = torch.tensor(seconds, dtype=torch.float64, device=exchange.device)
+    return exchange.all_reduce(own_time, "max").item()
 
 
 def format_duration(seconds: float) -> str:

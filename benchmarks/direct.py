@@ -1,0 +1,148 @@
+"""The fastest plain torch.distributed code that we know: direct messages, without any checks.
+
+``by_hand.py`` has the usual code. This module has the tricks that the library uses too. Receives
+are posted before sends, small tensors for one peer share a message, and a collective on two ranks
+is one message in each direction. All functions use the default process group.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Protocol
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from .by_hand import Pair
+
+Map = Callable[[Tensor], Tensor]
+Messages = Sequence[tuple[Tensor, int]]  # Contiguous tensors, each with its peer.
+
+_MAX_PACKED_BYTES = 2**18  # For larger tensors, a copy costs more than a second message.
+
+
+def start(sends: Messages, receives: Messages) -> list[dist.Work]:
+    """Post the messages, and return their handles."""
+    first_tensor, _ = (sends or receives)[0]
+    if first_tensor.is_cuda:  # Outside of a batch, NCCL would deadlock.
+        operations = [dist.P2POp(dist.irecv, x, peer) for x, peer in receives]
+        operations += [dist.P2POp(dist.isend, x, peer) for x, peer in sends]
+        return dist.batch_isend_irecv(operations)
+    group = dist.group.WORLD  # Its methods skip the checks of dist.irecv and dist.isend.
+    assert group is not None
+    works = [group.recv([x], peer, 0) for x, peer in receives]
+    works += [group.send([x], peer, 0) for x, peer in sends]
+    return works
+
+
+def wait(works: Sequence[dist.Work]) -> None:
+    """Wait for the messages."""
+    for work in works:
+        work.wait()
+
+
+class _Context(Protocol):
+    adjoint: Map
+
+
+class _Linear(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx: _Context, function: Map, adjoint: Map, x: Tensor) -> Tensor:
+        ctx.adjoint = adjoint
+        return function(x)
+
+    @staticmethod
+    def backward(ctx: _Context, grad: Tensor) -> tuple[None, None, Tensor]:
+        return None, None, ctx.adjoint(grad)
+
+
+def differentiable(function: Map, adjoint: Map) -> Map:
+    """Return a linear function as one autograd node, whose backward pass is ``adjoint``."""
+    return partial(_Linear.apply, function, adjoint)
+
+
+# ---- Two ranks -----------------------------------------------------------------------------------
+
+
+def other_rank() -> int:
+    """Return the rank of the peer."""
+    return 1 - dist.get_rank()
+
+
+def start_trade(outgoing: Tensor, incoming: Tensor) -> list[dist.Work]:
+    """Start to send a tensor to the peer, and to receive the peer's tensor."""
+    peer = other_rank()
+    return start([(outgoing.contiguous(), peer)], [(incoming, peer)])
+
+
+def swap(to_left: Tensor, to_right: Tensor, out: Tensor | None = None) -> Pair:
+    """Return the tensors from the left and from the right neighbor, as the two rows of ``out``."""
+    if out is None:
+        out = to_left.new_empty(2, *to_left.shape)
+    from_left, from_right = out.unbind()
+    if to_left.nbytes <= _MAX_PACKED_BYTES:
+        wait(start_trade(torch.stack([to_right, to_left]), out))
+    else:
+        peer = other_rank()
+        sends = [(to_right.contiguous(), peer), (to_left.contiguous(), peer)]
+        wait(start(sends, [(from_left, peer), (from_right, peer)]))
+    return from_left, from_right
+
+
+class Swap(torch.autograd.Function):
+    """The differentiable form of :func:`swap`."""
+
+    @staticmethod
+    def forward(_ctx: object, to_left: Tensor, to_right: Tensor) -> Pair:
+        """Exchange the tensors."""
+        return swap(to_left, to_right)
+
+    @staticmethod
+    def backward(_ctx: object, to_left: Tensor, to_right: Tensor) -> Pair:
+        """Return the gradients to their senders."""
+        return swap(to_left, to_right)
+
+
+def _own_and_other_half(x: Tensor) -> Pair:
+    halves = x.chunk(2)
+    rank = dist.get_rank()
+    return halves[rank], halves[1 - rank]
+
+
+def _trade_and_concatenate(kept: Tensor, sent: Tensor) -> Tensor:
+    result = kept.new_empty(2 * len(kept), *kept.shape[1:])
+    own, other = _own_and_other_half(result)
+    works = start_trade(sent, other)
+    own.copy_(kept)
+    wait(works)
+    return result
+
+
+def _trade_and_add(kept: Tensor, sent: Tensor) -> Tensor:
+    result = kept.new_empty(kept.shape)
+    wait(start_trade(sent, result))
+    return result.add_(kept)
+
+
+def _all_gather(x: Tensor) -> Tensor:
+    return _trade_and_concatenate(x, x)
+
+
+def _all_to_all(x: Tensor) -> Tensor:
+    return _trade_and_concatenate(*_own_and_other_half(x))
+
+
+def _all_reduce(x: Tensor) -> Tensor:
+    return _trade_and_add(x, x)
+
+
+def _reduce_scatter(x: Tensor) -> Tensor:
+    return _trade_and_add(*_own_and_other_half(x))
+
+
+all_gather = differentiable(_all_gather, adjoint=_reduce_scatter)
+reduce_scatter = differentiable(_reduce_scatter, adjoint=_all_gather)
+all_reduce = differentiable(_all_reduce, adjoint=_all_reduce)
+all_to_all = differentiable(_all_to_all, adjoint=_all_to_all)
