@@ -102,7 +102,8 @@ def test_ring_attention_takes_at_most_twice_the_python_calls_of_hand_written_cod
 
 # A row that each part writes only after its largest world size has run.
 LAST_ROWS = {
-    "exchange": "| halo of",
+    "exchange": "| ring of",
+    "halos": "| halo alone",
     "losses": "| `SigLipLoss`",
     "context": "| documents of",
     "domain": "| 2 ",
