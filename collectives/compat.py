@@ -1,8 +1,9 @@
 """Drop-in replacements for widely copied communication helpers.
 
 The ``neighbour_exchange*`` functions have the names and signatures of those in open_clip's SigLIP
-loss. Unlike the originals, they are correct at world sizes 1 and 2, and they raise if the calls of
-the ranks do not match. Their gradients behave as in ``collectives.functional``::
+loss. Unlike the originals, they keep left and right apart on two ranks, run on one rank with gloo
+too, and raise if the calls of the ranks do not match. As in open_clip, only the ``_with_grad``
+variants have gradients, which behave as in ``collectives.functional``::
 
     from collectives.compat import neighbour_exchange_bidir_with_grad
 
