@@ -40,7 +40,8 @@ class RankLocalMixin(PartsMixin):
             pass
     """
 
-    # An optimizer, a submodule or a state dict does not lead to its parts, so these stand in.
+    # The marked module cannot be found from an optimizer, a submodule or a state dict. Methods that
+    # get only such an object use the parts of the module that was marked last.
     _latest: PartsState | None = None
     _latest_split: PartsState | None = None  # This leaves independent replicas out.
 

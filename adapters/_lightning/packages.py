@@ -2,8 +2,8 @@
 
 ``pytorch_lightning`` and ``lightning_fabric`` are copies of the same code, and each copy accepts
 only subclasses of its own classes. Both are usually installed, and other libraries import either.
-So nothing tells which one a program uses before it passes an object to its Trainer or Fabric, and
-our classes derive from those of both.
+So nothing tells which package a program uses before it passes an object to its Trainer or Fabric,
+and our classes derive from the classes of both packages.
 """
 
 from __future__ import annotations
@@ -40,10 +40,10 @@ def import_class(exporter: str, modules: dict[str, str], name: str) -> type:
 
 
 class EitherPackage:
-    """Turns a strategy into that of the standalone package, if that package takes it.
+    """Switches a strategy's class when a Trainer or Fabric of the standalone package receives it.
 
-    Unlike those of a callback, the methods that a strategy inherits work only in their own package.
-    A Trainer or Fabric assigns its accelerator before it calls any of them.
+    Unlike a callback, a strategy inherits methods that work only in their own package.
+    A Trainer or Fabric assigns its accelerator before it calls any of those methods.
     """
 
     _standalone: type

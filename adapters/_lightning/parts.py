@@ -24,9 +24,9 @@ class PartsMixin(_Strategy):  # type: ignore[misc]
     """The base of the mixins for a Trainer and for Fabric."""
 
     def _find_writer(self, storage_options: object) -> Callable[..., object]:
-        """Return the function that writes a file: that of the user's plugin, or else ours.
+        """Return the function that writes a file: the user's plugin, or else our own writer.
 
-        Lightning's own holds the whole file in memory once more, and is not always atomic.
+        Lightning's writer holds a second copy of the file in memory, and is not always atomic.
         """
         plugin = self.checkpoint_io
         if type(plugin).__name__ == "TorchCheckpointIO" and storage_options is None:
@@ -42,7 +42,7 @@ def sync_scaler(precision: object, exchange: Exchange | None) -> None:
 
 
 def check_strategy(strategy: object, parts: Parts, *, exporter: str) -> None:
-    """Raise unless a strategy keeps the parts apart. ``exporter`` is the module that has one."""
+    """Raise unless a strategy keeps the parts apart. ``exporter`` exports such a strategy."""
     bases = [base.__name__ for base in type(strategy).__mro__]
     comes_first = "PartsMixin" in bases and "Strategy" in bases[bases.index("PartsMixin") :]
     if not is_plain_ddp(strategy) and "SingleDeviceStrategy" not in bases:

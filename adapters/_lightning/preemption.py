@@ -41,7 +41,8 @@ class Preemption(Callback):
     that rank 0 can still save on the exception. List it before any callback of yours that does so.
 
     All ranks need the callback. It also adds the safeguards of :class:`LightningAdapter`. Python
-    handles signals only in the main thread, so in another one, as under Ray Train, it warns.
+    handles signals only in the main thread, so the callback warns if ``fit`` runs in another
+    thread, as under Ray Train.
 
     Example::
 
@@ -58,7 +59,8 @@ class Preemption(Callback):
     def setup(self, trainer: Any, *_: Any, **__: Any) -> None:
         """Wrap the methods, if this is a ``fit`` on several ranks."""
         if trainer.state.fn == "fit" and make_world(trainer) is not None:
-            install_callback(trainer)  # It tells the ranks in a meeting of an exception.
+            # If this rank raises, that callback tells the ranks that wait for it in a meeting.
+            install_callback(trainer)
             for target, name, wrapper in _wrappers(trainer):
                 override(target, name, wrapper)
 

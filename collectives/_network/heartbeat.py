@@ -62,10 +62,11 @@ class Straggler(NamedTuple):
     """The rank at the end of a chain of waits.
 
     Args:
-        state: What is known about it. It is "waiting" in this group, or "held up" in another.
-        rank: Its rank.
-        text: A clause that says so.
-        asker: If it is unreachable, the rank that it does not answer.
+        state: What is known about the straggler. It is "waiting" in this group, or "held up" in
+            another.
+        rank: The straggler's rank.
+        text: A clause that describes the state, for messages.
+        asker: If the straggler is unreachable, the rank that it does not answer.
         is_lost: Whether its host may be gone. Otherwise it is only frozen, as by holding the GIL.
     """
 
@@ -347,7 +348,7 @@ class Heartbeat:
     # ---- warnings and failures -------------------------------------------------------------------
 
     def _warn(self, wait: Wait, straggler: Straggler, now: float) -> None:
-        """Log a wait that is much longer than those that have been logged."""
+        """Log a wait that is much longer than the waits that have been logged."""
         waited = now - wait.since
         threshold = self._warn_after.get(straggler.state, _first_warning(straggler))
         if waited <= threshold or math.isinf(wait.timeout):
@@ -533,7 +534,7 @@ def _remedy(wait: Wait, straggler: Straggler) -> str:
     if label.description.is_backward:
         # Unless it has left, the peer may just as well be stuck before its backward pass.
         stuck = "Check whether that rank is blocked in a call that only some ranks make."
-        # The more likely cause comes first, which is a missing join if there is one.
+        # The more likely cause comes first. With unjoined exchanges, that is a missing join.
         remedy = f"{remedy} {stuck}" if label.moment.unjoined else f"{stuck} {remedy}"
     if wait.is_connecting:  # Without a connection, a dead rank looks like a late one.
         remedy = f"Check whether rank {wait.peer} is still running. {remedy}"

@@ -17,7 +17,7 @@ For example, rank 0 waits for rank 1, and rank 1 waits for rank 0:
 2. One of them, say rank 0, follows the statuses and arrives back at itself. They may be out of
    date, so it asks for confirmations: it writes 0 to ``cycle/1`` and 1 to ``cycle/0``.
 3. Each rank finds the question under its own key, and checks that it has not sent what the other
-   one waits for. It confirms that in the field ``blocks`` of its next status.
+   rank waits for. It confirms that in the field ``blocks`` of its next status.
 4. Rank 0 sees both confirmations and writes the ``cause``, which ends the waits of both ranks.
 
 A rank that is not waiting may just have a long step, so it leaves the store alone until it has left
@@ -359,7 +359,7 @@ class Watchdog:
         """
         cycle = [PublishedStatus(self._rank, status)]
         for member in self._follow(status):
-            # It is enough if one rank finds the cycle, so leave that to the one with the smallest
+            # It is enough if one rank finds the cycle, so leave that to the rank with the smallest
             # digest. Digests are in a random order, so most ranks stop after a few statuses.
             if digest(member.rank) < digest(self._rank):
                 return None

@@ -119,7 +119,7 @@ def missing_somewhere(
 def run_on_all_ranks(
     exchange: Exchange, operation: str, function: Callable[[], T], kind: type[CollectivesError]
 ) -> T:
-    """Call ``function`` and wait for the other ranks. If it raises on one, all of them raise."""
+    """Call ``function`` and wait for the other ranks. If it raises on any rank, all raise."""
     try:
         result = function()
     except Exception as error:
@@ -165,12 +165,12 @@ def meet_despite_failure(exchange: Exchange, operation: str) -> None:
 
 
 def counters(group: ProcessGroup) -> Store:
-    """Return a store in which ranks can count each other without waiting for those that do not."""
+    """Return a store in which ranks can count each other without waiting for absent ranks."""
     return group_store(group, "counters")
 
 
 class RollCall:
-    """Counts the ranks whose Trainers have an adapter, without waiting for those that have none.
+    """Counts the ranks whose Trainers have an adapter, without waiting for the other ranks.
 
     A program may create its adapter on only some ranks, and a comparison would wait for the
     others in vain. So each rank calls :meth:`answer` before a barrier that the framework runs

@@ -1,4 +1,4 @@
-"""Measures the traffic of a training loop, and summarizes that of all ranks in a table."""
+"""Measures the traffic of a training loop, and summarizes all ranks' traffic in a table."""
 
 from __future__ import annotations
 
@@ -231,7 +231,7 @@ def report(meter: Meter, world: Exchange | None) -> str:
     """Return the table for the ranks of ``world`` or, without communicating, for this rank."""
     own = meter.usage()
     if world is None:
-        # One rank cannot tell whether its peers were slow or were held up, so none is named.
+        # One rank cannot tell whether its peers were slow or were held up, so no peer is named.
         unattributed = {operation: usage._replace(peer=None) for operation, usage in own.items()}
         return format_table({0: unattributed}, title="Exchanges of this rank")
     rows = {operation: list(usage) for operation, usage in own.items()}

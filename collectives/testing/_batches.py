@@ -80,7 +80,7 @@ def _divide_leaf(leaf: Any, size: int) -> Divided:
         return Divided(0, [leaf] * (1 + size))
     if isinstance(leaf, DataLoader):
         return _divide_loader(leaf, size)
-    if isinstance(leaf, UserDict):  # A tokenizer's output is one.
+    if isinstance(leaf, UserDict):  # A tokenizer's output is a UserDict.
         rows, batches = _divide(leaf.data, size)
         return Divided(rows, list(map(type(leaf), batches)))
     raise ArgumentError(

@@ -1,4 +1,4 @@
-"""Makes a step so exact that it can be compared with another run. Only ``gradcheck``'s ranks do."""
+"""Makes a step in ``gradcheck``'s processes exact enough to be compared with another run."""
 
 from __future__ import annotations
 
@@ -34,8 +34,8 @@ class Noise(NamedTuple):
     """Where the random tensors of a step come from. They are numbered in the order of their draws.
 
     Attributes:
-        shared: Those that are the same on all ranks, as single numbers always are.
-        given: The parts from which they are assembled.
+        shared: The draws that are the same on all ranks, as single numbers always are.
+        given: The parts from which each draw is assembled.
         rows: If a tensor holds several views of the batch one after another, the rows of each.
     """
 
@@ -48,7 +48,7 @@ class ExactMode(TorchDispatchMode):
     """Computes in float64 on the CPU, and controls the noise.
 
     Attributes:
-        drawn: The random tensors so far. One that a checkpoint draws again is listed once.
+        drawn: The random tensors so far. A tensor that a checkpoint draws again is listed once.
         rounded: The name of an operator that had to run in float32, if any.
         reads_float32: Whether an array of lower precision has come from outside of torch.
     """
@@ -106,10 +106,10 @@ class ExactMode(TorchDispatchMode):
         key = (op, seed, result.shape)
         number = [*self.drawn, key].index(key)
         if result.numel() > 1 and number not in self.noise.shared:
-            # With equal noise, a rank's own count or statistic would pass for that of all ranks.
+            # With equal noise, a rank's own count or statistic would look like the global value.
             torch.default_generator.manual_seed(seed + 1 + dist.get_rank())
             result = op(*args, **kwargs)
-        # Later draws must not depend on the size of this one, which is larger in one process.
+        # Later draws must not depend on the size of this draw, which is larger in one process.
         torch.default_generator.manual_seed(seed)
         given = assemble(self._given_parts(number, result), result.shape)
         if given is not None and not re.search("randperm|rrelu", op.name()):
@@ -196,8 +196,8 @@ def convert_other_tensors() -> set[Tensor]:
 def separate_rows(model: nn.Module) -> None:
     """Make every batch norm layer of this process independent of how the rows are divided.
 
-    A layer is known by its running statistics. A direct call without any stays as it is, since it
-    is a statistic of the loss, like ``x.mean(0)``.
+    A layer is known by its running statistics. A direct call without running statistics is
+    unchanged, since it computes a statistic of the loss, like ``x.mean(0)``.
 
     Eval mode alone would miss a norm that the loss creates, and let deep networks overflow.
     Synchronizing would require the same calls on all ranks.

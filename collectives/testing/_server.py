@@ -28,7 +28,8 @@ def process_factory(start_method: str | None) -> Iterator[Any]:
     launcher = _load_copy("multiprocessing.popen_forkserver")
     launcher.forkserver = _load_copy("multiprocessing.forkserver")
     server = launcher.forkserver._forkserver  # private multiprocessing API
-    # These imports leave CUDA alone. The user's modules may not, so each rank imports those.
+    # These imports leave CUDA alone. The user's modules may initialize CUDA, so each rank imports
+    # them after the fork.
     lightning = sys.modules.keys() & {"lightning", "pytorch_lightning"}
     server.set_forkserver_preload([DYNAMO_MODULE, *lightning])
 

@@ -1,17 +1,20 @@
 """Finds gradients that stop between ranks, by finite differences.
 
-One process cannot show these if the gather drops its gradient there too. But plain finite
+One process cannot show such a fault if the gather drops its gradient there too. But plain finite
 differences would also report each ``detach()`` within a rank. So while the parameters shift, the
-values that autograd takes for constants are held, unless they follow another rank's parameters::
+values that autograd takes for constants are *held* at their first values, unless they depend on
+another rank's parameters::
 
-    probe(features.detach())                        held: the slope is that of autograd
+    probe(features.detach())                        held: the slope agrees with autograd
     queries @ all_gather(keys.detach()).T           not held: the slope shows what autograd misses
 
-A rank's own rows may also come back to it, as from experts, and then follow no other rank. So
-while it looks for such values, a rank slightly changes all that it sends.
+A rank's own rows may also come back to it, as from experts, without depending on another rank's
+parameters. Such rows must not be held either. To reveal them, a rank slightly changes all that it
+sends while it looks for the constants that depend on other ranks.
 
-One pass records the constants, one for each rank finds those that follow it, and three shift all
-parameters at once. Only after a fault, bisection names some of them.
+One pass records the constants. One pass per rank then finds the constants that depend on that rank,
+and three passes shift all parameters at once. If a slope is wrong, bisection finds some of the
+parameters at fault.
 """
 
 from __future__ import annotations
@@ -57,7 +60,8 @@ def without_slopes(problem: str, remedy: str) -> InconclusiveError:
 class ConstantsMode(TorchDispatchMode):
     """Holds the constants of a step at their values in its first pass.
 
-    They are what enters the autograd graph without a gradient, and are known by their order.
+    A constant is a value that enters the autograd graph without requiring grad. Constants are
+    identified by the order in which the step uses them.
     """
 
     def __init__(self, trained: set[Tensor]) -> None:
@@ -89,7 +93,7 @@ class ConstantsMode(TorchDispatchMode):
         return op(*args, **kwargs)
 
     def _input(self, x: Tensor | float) -> Tensor | float:
-        if isinstance(x, float):  # It may come from item().
+        if isinstance(x, float):  # A float may be the item() of a tensor.
             return self._hold(torch.tensor(x)).item()
         return x if x.requires_grad or x.layout != torch.strided else self._hold(x)
 
@@ -153,9 +157,10 @@ class FiniteDifferences:
         }
 
     def release_foreign_constants(self) -> bool:
-        """Shift one rank at a time, and return whether the loss of any other may depend on it.
+        """Shift one rank at a time, and return whether another rank's loss may change with it.
 
-        One process cannot tell which constants would come from other ranks, so it holds none.
+        One process cannot tell which constants would come from other ranks, so it holds no constant
+        that depends on the parameters.
         """
         is_coupled = False
         for source in range(dist.get_world_size()):

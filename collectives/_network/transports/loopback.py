@@ -7,8 +7,8 @@ There, gloo runs on libuv, which lacks three things that ``gloo.py`` relies on:
 - A wait that times out closes all connections.
 
 Each pair of ranks has one socket, which carries messages of the form ``tag | length | content``.
-One thread reads and writes all of them. The caller's thread never does, because Ctrl-C could
-interrupt it between sending some bytes and counting them.
+One thread reads and writes all sockets. The caller's thread never touches them, because Ctrl-C
+could interrupt that thread between sending some bytes and counting them.
 """
 
 from __future__ import annotations
@@ -49,7 +49,8 @@ _CLOSED = "the connection was closed"
 _MAX_WRITE_BYTES = 1 << 20  # Windows would copy a whole tensor to the kernel, however large.
 # The sender of a message of this size does not wait for it, and may exit right after posting it.
 _MAX_UNWAITED_BYTES = 16 << 10
-# A caller waits this many seconds for the thread, which may be gone, as at the end of a process.
+# A caller waits this many seconds for the backend's thread, which may be gone if the process is
+# exiting.
 _HANDOVER_TIMEOUT = 1.0
 _MAX_SOCKET_TIMEOUT = 1e6  # In seconds. The system calls count milliseconds in 31 bits.
 
@@ -69,7 +70,8 @@ class LoopbackBackend:
 
     def __init__(self, store: Store, rank: int, size: int, timeout: float) -> None:
         sockets = _connect_all(store, rank, size, deadline=time.monotonic() + timeout)
-        self._lock = threading.RLock()  # A signal handler may post while its thread holds it.
+        # A signal handler may post while its thread holds this lock.
+        self._lock = threading.RLock()
         self._pairs = {peer: _Pair(sock, self._lock) for peer, sock in sockets.items()}
         self._is_closing = False
         # A byte on this pair of sockets ends the thread's wait.
@@ -80,7 +82,7 @@ class LoopbackBackend:
         self._thread = start_daemon(self._serve, "collectives-loopback")
 
     def send(self, tensors: list[Tensor], peer: int, tag: int, /) -> _LoopbackWork:
-        """Post a send. Like gloo, hand a small message to the kernel at once, if none is ahead."""
+        """Post a send. If it is small and first in its queue, wait until the kernel has it."""
         work = _LoopbackWork(tensors[0], on_timeout=self._close)
         pair = self._pairs[peer]
         is_first = not pair.has_output
@@ -103,7 +105,8 @@ class LoopbackBackend:
         self._thread.join(_HANDOVER_TIMEOUT)
 
     def _wake(self) -> None:
-        with self._lock, suppress(OSError):  # The thread has ended, or has many bytes to read.
+        # The send fails only if the thread has ended, or has many unread wake-up bytes already.
+        with self._lock, suppress(OSError):
             self._wake_writer.send(b"\0")
 
     def _serve(self) -> None:
@@ -172,9 +175,10 @@ class _LoopbackWork:
 
 
 class _Pair:
-    """The connection to one peer. Messages with the same tag are matched by order.
+    """The connection to one peer. The n-th message with a tag fills the n-th receive of that tag.
 
-    Any thread may post. Only that of the backend reads, writes and closes, none of which blocks.
+    Any thread may post a send or a receive. Only the thread of the :class:`LoopbackBackend` calls
+    :meth:`read`, :meth:`write` and :meth:`close`. Those three methods never wait for the peer.
     """
 
     def __init__(self, sock: socket.socket, lock: threading.RLock) -> None:
@@ -183,10 +187,11 @@ class _Pair:
         self.socket = sock
         self._lock = lock
         self._is_closed = False
-        # What remains to be written, each with the send that it completes. A header completes none.
+        # The buffers that remain to be written, each with its send, or with None for a header.
         self._output: deque[tuple[memoryview, _LoopbackWork | None]] = deque()
         self._receives: dict[int, deque[_LoopbackWork]] = defaultdict(deque)  # By tag.
-        self._early: dict[int, deque[bytearray]] = defaultdict(deque)  # These await a receive.
+        # The messages that have arrived before their receive was posted, by tag.
+        self._early: dict[int, deque[bytearray]] = defaultdict(deque)
         self._buffers = self._buffers_to_fill()
         self._unfilled = next(self._buffers)
 
@@ -206,7 +211,7 @@ class _Pair:
             # A peer may have sent its last message and exited before this rank asks for it.
             if self._is_closed and not self._early[tag]:
                 raise RuntimeError(_CLOSED)
-            if tag != PROBE_TAG:  # No message matches a probe, so they would pile up.
+            if tag != PROBE_TAG:  # No message matches a probe, so queued probes would pile up.
                 self._receives[tag].append(work)
                 self._deliver_early(tag)
 
@@ -263,7 +268,7 @@ class _Pair:
                 work.finish(is_lost=True)
 
     def _buffers_to_fill(self) -> Iterator[memoryview]:
-        """Yield where the next bytes belong. The caller resumes this once they are all there."""
+        """Yield where the next bytes belong. The caller fills each buffer before the next."""
         header = bytearray(_HEADER.size)
         while True:
             yield memoryview(header)
@@ -297,7 +302,7 @@ class _Pair:
         self._forget_empty_queues(tag)
 
     def _forget_empty_queues(self, tag: int) -> None:
-        """The tag of a payload is its size, so a job may use any number of them."""
+        """Drop a tag's empty queues, which would pile up because each payload size is a tag."""
         for queues in (self._receives, self._early):
             if not queues.get(tag):
                 queues.pop(tag, None)
@@ -317,7 +322,7 @@ def _connect_all(store: Store, rank: int, size: int, deadline: float) -> dict[in
     """Accept the higher ranks, then connect to the lower ones, and return the sockets by peer.
 
     Any process can connect, but only a peer can do so from the port that it holds and has
-    published. So nothing is read from a stranger, and none is waited for.
+    published. So nothing is read from a stranger, and a stranger cannot make this rank wait.
     """
     address = one_host_address()
     family = family_of(address)

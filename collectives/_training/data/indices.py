@@ -1,8 +1,8 @@
 """Finds the dataset indices of the batches that a loader has yielded, where they are certain.
 
-A loader keeps no record of its last pass, so its sampler is iterated again. That gives the same
-indices only for the few classes that this module knows, and tells which batch belongs to which
-output only if none is missing. Everything else is refused.
+A loader keeps no record of its last pass, so its sampler is iterated again. The second iteration
+gives the same indices only for the few classes that this module knows, and tells which batch
+belongs to which output only if no output is missing. Everything else is refused.
 """
 
 from __future__ import annotations

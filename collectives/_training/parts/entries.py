@@ -15,7 +15,8 @@ have equal names and no ``dims``, and of independent replicas.
 An optimizer numbers its parameters, and the numbers differ between ranks. Its state is therefore
 saved under their names, as ``torch.distributed.checkpoint`` does. A plain optimizer ignores the
 names and assigns the state by position, so the file lists them in the order of one process. If no
-rank knows that order, the list gets one more item, for which a plain optimizer refuses it.
+rank knows that order, the list gets an extra item, so that a plain optimizer refuses the state
+instead of assigning it wrongly.
 """
 
 from __future__ import annotations
@@ -104,7 +105,7 @@ class Catalog:
     def _check_slice(
         self, name: str, dim: int, shape: list[int], other_sizes: dict[str, list[int]]
     ) -> int:
-        """Return the size of a slice, and check that it fits those of the parts before it."""
+        """Return the size of a slice, and check its other dimensions against earlier slices."""
         others = shape[:dim] + shape[dim + 1 :]
         if dim >= len(shape) or other_sizes.setdefault(name, others) != others:
             problem = f"{name} of shape {tuple(shape)} is not a slice along dim {dim}"
@@ -166,8 +167,8 @@ class Catalog:
     def name_parameters(self, saved: Any, optimizer: Optimizer) -> Any:
         """Return an optimizer's state dict with the names of its parameters as their keys.
 
-        If it already has names, they are put in the order of the optimizer. A state dict that does
-        not fit the optimizer, or is not of torch's form, is returned as it is.
+        If the state dict already has names, they are put in the order of the optimizer. A state
+        dict that does not fit the optimizer, or is not of torch's form, is returned as it is.
         """
         groups = optimizer.param_groups
         is_usual = isinstance(saved, dict) and saved.keys() >= {"state", "param_groups"}
@@ -350,7 +351,8 @@ def _has_rows(x: object, dim: int, size: int) -> bool:
 def _merge_orders(orders: list[list[str]]) -> list[str]:
     """Merge lists of names, so that ``a 0 2 b`` and ``a 1 b`` give ``a 0 1 2 b``.
 
-    That is the order of one process. If the lists do not determine it, ``_UNORDERED`` is appended.
+    The result is the order of the parameters in one process. If the lists do not determine that
+    order, ``_UNORDERED`` is appended.
     """
     common = set(orders[0]).intersection(*orders)
     runs: dict[str | None, list[str]] = {None: []}  # Each common name, and the others after it.

@@ -93,7 +93,7 @@ def _kind(gradient: Tensor | None) -> _GradientKind:
 def average_gradients(
     exchange: Exchange, copies: Group, parameters: Mapping[str, Tensor], model: int
 ) -> None:
-    """Average ``grad`` over the ranks of a group. It stays ``None`` if it is on all of them.
+    """Average ``grad`` over a group. A gradient that is ``None`` on all ranks stays ``None``.
 
     ``model`` tells the calls for different models apart.
     """

@@ -46,10 +46,10 @@ class Weights:
         exchange: The Exchange for traffic between steps.
         origin: Which part the values are, once that is known.
         part_shapes: The shapes of the local tensors when they were last known to be a part.
-        is_new: Whether they have been neither used in a run nor resumed.
+        is_new: Whether the values have been neither used in a run nor resumed.
         lineage: Identifies the module. Its copies keep it, also in other processes.
         carried: After ``ddp_spawn``, the entries of all parts.
-        is_returning: Whether this rank is about to return those to the main process.
+        is_returning: Whether this rank is about to return ``carried`` to the main process.
     """
 
     selection: Selection
@@ -68,11 +68,12 @@ class Weights:
             return False
         if self.carried:
             return True
-        # Other values do not make it whole, but the user may have added the missing tensors.
+        # Loading new values does not make a part whole. But if the names or shapes have changed,
+        # the user may have added the missing tensors.
         return self.part_shapes is not None and self.part_shapes == self._shapes()
 
     def set_origin(self, origin: Origin | None) -> None:
-        """Note which part the values are, or that they are not known to be one."""
+        """Record which part the module holds. ``None`` means that no part is known."""
         self.origin = origin
         if origin is not None:
             self.part_shapes = self._shapes()
@@ -100,7 +101,7 @@ class Weights:
     # ---- at the start and the end of a run -------------------------------------------------------
 
     def take_part(self, catalog: Catalog) -> None:
-        """Give this rank its part after ``ddp_spawn``, or raise if it holds another one."""
+        """Give this rank its part after ``ddp_spawn``, or raise if it holds a different part."""
         if self.carried and catalog.place.parts > 1:
             whole = {"": self.carried}
             own = select_own(self.exchange, catalog, whole, {"": WHOLE_MODEL})
@@ -148,7 +149,8 @@ class Weights:
         origin = note if isinstance(note, tuple) else None
         if SLICES in metadata or any(map(is_by_part, state_dict.values())):
             state_dict, origin = self._divide(state_dict, prefix, metadata.get(SLICES, {}))
-            if origin == (0, 1):  # One process has no room for all of the file.
+            # There is one part, but the file's local tensors do not all fit it.
+            if origin == (0, 1):
                 if self.is_part:
                     return state_dict  # So the module remains the part that it is.
                 origin = None
@@ -164,7 +166,8 @@ class Weights:
         if not any(is_loaded):
             return
         self.carried = {}
-        if run is not None and not (self.origin and is_alone()):  # A plain loop ends no run.
+        # A plain training loop never ends its run, so the run may outlive the process group.
+        if run is not None and not (self.origin and is_alone()):
             self.check_origin(origin, run.place)
         elif origin is not None or all(is_loaded):
             self.set_origin(origin)
@@ -174,12 +177,14 @@ class Weights:
     ) -> tuple[StateDict, Origin | None]:
         """Return this rank's part of the whole model of a checkpoint, and its origin.
 
-        This is for ``load_from_checkpoint``. Any number of ranks may call that, so they cannot
-        build a :class:`Catalog` together.
+        This is for ``load_from_checkpoint``. Perhaps only some ranks call that method, so the ranks
+        cannot build a :class:`Catalog` together.
         """
         selection = self.selection
         part, parts = 0, 1
-        if dist.is_initialized():  # A launcher may have started ranks that have yet to meet.
+        # Without a process group, load as a single part. The Exchange cannot be asked for its rank
+        # then, because it raises under a launcher until the group exists.
+        if dist.is_initialized():
             part, parts, _ = selection.find_place(self.exchange)
         own = selection.entries()
         dims = selection.find_dims()
@@ -210,11 +215,11 @@ class Weights:
         raise CheckpointError(f"load_state_dict: {describe_parts(key, value)}; {RENAME}")
 
     def _carry(self, whole: StateDict, prefix: str) -> StateDict:
-        """Keep the entries that the module cannot hold, and return those of part 0 for it.
+        """Keep the entries that the module cannot hold, and return the entries of part 0.
 
         In each entry that is kept, part 0 shares the module's memory, so it follows later changes.
         """
-        self.carried = {}  # Otherwise, the entries would be those that an earlier run has left.
+        self.carried = {}  # Otherwise, entries() would include the parts of an earlier run.
         own = self.selection.entries()
         dims = self.selection.find_dims()
         first = {}
