@@ -2,20 +2,20 @@
 
 Envelopes reveal a mismatch between two ranks that address each other. What remains is a rank that
 waits for an envelope that will never be sent, because its peer has left, has closed the Exchange,
-or is itself waiting, in a cycle. Only that peer can tell this from being late, so the waiting rank
-asks it, through these keys of the store:
+or is itself waiting, in a cycle. Only that peer knows whether it is merely late, so the waiting
+rank asks the peer through these keys of the store:
 
 ``status/<rank>``  What a rank is doing. It is written after a second of waiting.
-``left/<rank>``    A rank that waits for this one, which has left or has closed an Exchange.
-``cycle/<rank>``   A rank that waits for this one, in what looks like a cycle.
+``left/<rank>``    Who waits for ``<rank>``, although ``<rank>`` has left or closed an Exchange.
+``cycle/<rank>``   Who waits for ``<rank>``, in what looks like a cycle.
 ``stream/<rank>``  The latest ranks to hold back a payload for which this rank's stream may wait.
 ``cause``          Why the group has failed. The first rank to write it wins.
 
 For example, rank 0 waits for rank 1, and rank 1 waits for rank 0:
 
 1. Both stall, and publish a status that names their peer.
-2. One of them, say rank 0, follows the statuses and arrives back at itself. They may be out of
-   date, so it asks for confirmations: it writes 0 to ``cycle/1`` and 1 to ``cycle/0``.
+2. One of them, say rank 0, follows the statuses and arrives back at itself. The statuses may be out
+   of date, so it asks for confirmations: it writes 0 to ``cycle/1`` and 1 to ``cycle/0``.
 3. Each rank finds the question under its own key, and checks that it has not sent what the other
    rank waits for. It confirms that in the field ``blocks`` of its next status.
 4. Rank 0 sees both confirmations and writes the ``cause``, which ends the waits of both ranks.
@@ -24,7 +24,7 @@ A rank that is not waiting may just have a long step, so it leaves the store alo
 or a peer's heartbeat has asked about it.
 
 No verdict here depends on how long an answer takes. The watchdog's own thread may block in the
-store indefinitely, so other threads use it only through ``StoreHealth.attempt``.
+store indefinitely, so other threads use the store only through ``StoreHealth.attempt``.
 """
 
 from __future__ import annotations
@@ -174,7 +174,8 @@ class Watchdog:
     def wait_for_readers(self) -> None:
         """Keep the store alive until all ranks have called this, having learned of the failure.
 
-        The store usually ends with rank 0. Ranks that are not connected have no other source.
+        The store usually ends with rank 0. A rank without connections can learn the cause only
+        there.
         """
         self.health.attempt(partial(self._count_readers, increment=1))
         if self._rank != 0:
@@ -343,7 +344,7 @@ class Watchdog:
     # ---- cycles ----------------------------------------------------------------------------------
 
     def _confirm_cycle(self, status: Status) -> Status:
-        """Add to the status of this waiting rank that it blocks the rank that has asked, if so."""
+        """Return the status, with ``blocks`` set if this rank blocks the rank that has asked."""
         blocked = self._blocked_rank("cycle")
         if blocked is None:
             return status
@@ -353,9 +354,10 @@ class Watchdog:
     def _find_cycle(self, status: Status) -> Cause | None:
         """Return the cause if this rank is in a cycle of waits that all its ranks have confirmed.
 
-        A status may be out of date, so a cycle of statuses alone proves nothing. But if none of
-        these waits can end before the next one does, then none of them has ended. The wait of a
-        stream need not block its host, but the cycle still proves that the calls are out of order.
+        A status may be out of date, so a cycle of statuses alone proves nothing. But each
+        confirmation says that a wait cannot end before the next wait in the cycle ends. With all
+        confirmations, no wait can be the first to end. The wait of a stream need not block its
+        host, but the cycle still proves that the calls are out of order.
         """
         cycle = [PublishedStatus(self._rank, status)]
         for member in self._follow(status):
@@ -379,7 +381,7 @@ class Watchdog:
         return Cause("ExchangeMismatch", self._rank, _describe_cycle(cycle))
 
     def _follow(self, status: Status) -> Iterator[PublishedStatus]:
-        """Yield the rank that ``status`` waits for, the one that this rank waits for, and so on."""
+        """Yield the rank that ``status`` waits for, then the peer of that rank, and so on."""
         visited = {self._rank}
         while len(visited) < _MAX_HOPS:
             rank = status.peer
@@ -430,7 +432,7 @@ class Watchdog:
     def _parse(self, kind: type[T], key: str, data: bytes) -> T | None:
         """Return a record, or ``None`` after a warning if it is malformed.
 
-        These records only explain stalls, so a bad one is no reason to fail a job that may be well.
+        These records only explain stalls, so a bad record must not fail a job that may be healthy.
         """
         what = self._name(key)
         try:

@@ -8,9 +8,9 @@ Notices
     A rank that fails or leaves says why, once, and sends no envelope afterward. Its peer confirms
     with a notice of its own, which is empty if it has nothing to say.
 
-A connection delivers in order, so a notice proves that everything before it has arrived. That
-matters twice. A failed rank knows which envelopes it will ever get, and thus which payloads its
-peers post on an accelerator. And it knows when it can close a socket without losing data.
+A connection delivers in order, so a notice proves that everything before it has arrived. A failed
+rank therefore knows which envelopes it will ever get, and thus which payloads its peers post on an
+accelerator. The failed rank also knows when it can close a socket without losing data.
 """
 
 from __future__ import annotations
@@ -53,8 +53,8 @@ class Links:
     Attributes:
         lock: The only lock of the links and of the heartbeat above them. It is reentrant, because a
             signal handler may abort the group while its thread holds it.
-        is_connecting: Whether gloo is connecting to a new peer. It holds a lock of its own for that
-            long, so all links stay silent.
+        is_connecting: Whether gloo is connecting to a new peer. Meanwhile, gloo holds its own lock,
+            so all links stay silent.
     """
 
     def __init__(self) -> None:
@@ -79,7 +79,7 @@ class Links:
 
     @contextmanager
     def connecting(self) -> Iterator[None]:
-        """Set :attr:`is_connecting`. After an exception, it stays set, since gloo goes on."""
+        """Set :attr:`is_connecting`. An exception leaves it set, as gloo keeps connecting."""
         with self.lock:
             self.is_connecting = True
         yield

@@ -114,7 +114,7 @@ class Catalog:
         return shape[dim]
 
     def slice_sizes(self) -> dict[str, list[int]]:
-        """Return the size of each part's slice, for the tensors of which all parts have one."""
+        """Return the size of each part's slice, for the tensors that have a slice in every part."""
         sizes = {name: list(self.holders[name].values()) for name in self._dims}
         return {name: x for name, x in sizes.items() if len(x) == self.place.parts > 1}
 
@@ -269,9 +269,10 @@ class Catalog:
         if is_strict and len(holders) > 1 and not self._selection.independent:
             if name not in self._dims:
                 raise self._error(
-                    f"the checkpoint has one {name}, but {len(holders)} parts of this model do",
-                    "give each a name of its own, or pass dims= to rank_local if they are slices."
-                    " To start all parts from the same weights, use load_state_dict",
+                    f"the checkpoint has one {name}, but {len(holders)} parts of this model have"
+                    " a tensor of that name",
+                    "give each part a name of its own, or pass dims= to rank_local if the parts are"
+                    " slices. To start all parts from the same weights, use load_state_dict",
                 )
             dim = self._dims[name]
             total = sum(holders.values())
@@ -314,8 +315,10 @@ class Catalog:
 
 
 RENAME = (
-    "resume on as many, or take them from read_checkpoint(path). To get one whole model, give each"
-    " part a name of its own or pass dims= to rank_local, resume on as many ranks, and save again"
+    "resume on as many ranks as saved this checkpoint, or take the parts from"
+    " read_checkpoint(path). To get one whole model, give each"
+    " part a name of its own or pass dims= to rank_local, resume on the original number of"
+    " ranks, and save again"
 )
 
 
@@ -376,7 +379,8 @@ def _merge_orders(orders: list[list[str]]) -> list[str]:
     position = {name: index for index, name in enumerate(merged)}
     if any(names != sorted(names, key=position.__getitem__) for names in orders):
         return [*merged, _UNORDERED]
-    # The order of two names is known if one rank has both, or the modules in which they differ.
+    # The order of two names is known if one rank has both names, or has both of the modules at
+    # which their paths diverge.
     by_rank = [{path for name in names for path in _paths(name)} for names in orders]
     for pair in itertools.pairwise(merged):
         siblings = pair
@@ -389,5 +393,5 @@ def _merge_orders(orders: list[list[str]]) -> list[str]:
 
 
 def _paths(name: str) -> list[str]:
-    """Return ``a``, ``a.0`` and ``a.0.bias`` for the last of these."""
+    """Return ``a``, ``a.0`` and ``a.0.bias`` for the name ``a.0.bias``."""
     return list(itertools.accumulate(name.split("."), "{}.{}".format))

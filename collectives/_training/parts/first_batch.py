@@ -71,7 +71,7 @@ def compare_batches(
 def compare_evaluation_batches(batch: object, selection: Selection, exchange: Exchange) -> None:
     """Warn if ranks that need the same samples evaluate different ones.
 
-    Different samples are no error, because an evaluation need not use the parts.
+    Different samples are not an error, because an evaluation need not use the parts.
     Only the ranks along the axis meet, because the loader of another replica may be empty.
     """
     if selection.samples != "same":

@@ -1,6 +1,6 @@
 """The steps in which all ranks write or read the checkpoint of a marked module.
 
-``LocalParts`` and the adapters call these. ``checkpoint.py`` has the format of the file.
+``LocalParts`` and the adapters call these functions. ``checkpoint.py`` has the format of the file.
 """
 
 from __future__ import annotations
@@ -40,10 +40,10 @@ def write_checkpoint(
 
     Args:
         parts: The state of the marked module.
-        path: The file. That of rank 0 counts.
+        path: The file. Only the path that rank 0 passes is used.
         checkpoint: What this rank saves.
-        state: For the keys of the checkpoint, the module, the optimizer or the list of
-            optimizers whose state each holds, or ``None`` if it is known to hold no weights.
+        state: Maps a key of the checkpoint to the module, optimizer or list of optimizers whose
+            state is under that key. ``None`` marks a key that is known to hold no weights.
         write: Writes the file.
         step: The number of optimizer steps that this rank has taken, if it is known.
     """
