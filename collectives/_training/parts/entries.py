@@ -15,7 +15,8 @@ have equal names and no ``dims``, and of independent replicas.
 An optimizer numbers its parameters, and the numbers differ between ranks. Its state is therefore
 saved under their names, as ``torch.distributed.checkpoint`` does. A plain optimizer ignores the
 names and assigns the state by position, so the file lists them in the order of one process. If no
-rank knows that order, the list gets one more item, for which a plain optimizer refuses it.
+rank knows that order, the list gets an extra item, so that a plain optimizer refuses the state
+instead of assigning it wrongly.
 """
 
 from __future__ import annotations
@@ -104,7 +105,7 @@ class Catalog:
     def _check_slice(
         self, name: str, dim: int, shape: list[int], other_sizes: dict[str, list[int]]
     ) -> int:
-        """Return the size of a slice, and check that it fits those of the parts before it."""
+        """Return the size of a slice, and check its other dimensions against earlier slices."""
         others = shape[:dim] + shape[dim + 1 :]
         if dim >= len(shape) or other_sizes.setdefault(name, others) != others:
             problem = f"{name} of shape {tuple(shape)} is not a slice along dim {dim}"
@@ -113,7 +114,7 @@ class Catalog:
         return shape[dim]
 
     def slice_sizes(self) -> dict[str, list[int]]:
-        """Return the size of each part's slice, for the tensors of which all parts have one."""
+        """Return the size of each part's slice, for the tensors that have a slice in every part."""
         sizes = {name: list(self.holders[name].values()) for name in self._dims}
         return {name: x for name, x in sizes.items() if len(x) == self.place.parts > 1}
 
@@ -166,8 +167,8 @@ class Catalog:
     def name_parameters(self, saved: Any, optimizer: Optimizer) -> Any:
         """Return an optimizer's state dict with the names of its parameters as their keys.
 
-        If it already has names, they are put in the order of the optimizer. A state dict that does
-        not fit the optimizer, or is not of torch's form, is returned as it is.
+        If the state dict already has names, they are put in the order of the optimizer. A state
+        dict that does not fit the optimizer, or is not of torch's form, is returned as it is.
         """
         groups = optimizer.param_groups
         is_usual = isinstance(saved, dict) and saved.keys() >= {"state", "param_groups"}
@@ -268,9 +269,10 @@ class Catalog:
         if is_strict and len(holders) > 1 and not self._selection.independent:
             if name not in self._dims:
                 raise self._error(
-                    f"the checkpoint has one {name}, but {len(holders)} parts of this model do",
-                    "give each a name of its own, or pass dims= to rank_local if they are slices."
-                    " To start all parts from the same weights, use load_state_dict",
+                    f"the checkpoint has one {name}, but {len(holders)} parts of this model have"
+                    " a tensor of that name",
+                    "give each part a name of its own, or pass dims= to rank_local if the parts are"
+                    " slices. To start all parts from the same weights, use load_state_dict",
                 )
             dim = self._dims[name]
             total = sum(holders.values())
@@ -313,8 +315,10 @@ class Catalog:
 
 
 RENAME = (
-    "resume on as many, or take them from read_checkpoint(path). To get one whole model, give each"
-    " part a name of its own or pass dims= to rank_local, resume on as many ranks, and save again"
+    "resume on as many ranks as saved this checkpoint, or take the parts from"
+    " read_checkpoint(path). To get one whole model, give each"
+    " part a name of its own or pass dims= to rank_local, resume on the original number of"
+    " ranks, and save again"
 )
 
 
@@ -350,7 +354,8 @@ def _has_rows(x: object, dim: int, size: int) -> bool:
 def _merge_orders(orders: list[list[str]]) -> list[str]:
     """Merge lists of names, so that ``a 0 2 b`` and ``a 1 b`` give ``a 0 1 2 b``.
 
-    That is the order of one process. If the lists do not determine it, ``_UNORDERED`` is appended.
+    The result is the order of the parameters in one process. If the lists do not determine that
+    order, ``_UNORDERED`` is appended.
     """
     common = set(orders[0]).intersection(*orders)
     runs: dict[str | None, list[str]] = {None: []}  # Each common name, and the others after it.
@@ -374,7 +379,8 @@ def _merge_orders(orders: list[list[str]]) -> list[str]:
     position = {name: index for index, name in enumerate(merged)}
     if any(names != sorted(names, key=position.__getitem__) for names in orders):
         return [*merged, _UNORDERED]
-    # The order of two names is known if one rank has both, or the modules in which they differ.
+    # The order of two names is known if one rank has both names, or has both of the modules at
+    # which their paths diverge.
     by_rank = [{path for name in names for path in _paths(name)} for names in orders]
     for pair in itertools.pairwise(merged):
         siblings = pair
@@ -387,5 +393,5 @@ def _merge_orders(orders: list[list[str]]) -> list[str]:
 
 
 def _paths(name: str) -> list[str]:
-    """Return ``a``, ``a.0`` and ``a.0.bias`` for the last of these."""
+    """Return ``a``, ``a.0`` and ``a.0.bias`` for the name ``a.0.bias``."""
     return list(itertools.accumulate(name.split("."), "{}.{}".format))
