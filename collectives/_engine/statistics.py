@@ -62,5 +62,5 @@ class Statistics:
             "bytes_received": self.bytes_received,
             "bytes": self.bytes_sent + self.bytes_received,
             "seconds": self.seconds,
-            "wait_ms": 1000 * self.waited,
+            "wait_seconds": self.waited,
         }

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from datetime import timedelta
 
 from ..errors import ArgumentError
 
@@ -49,11 +50,11 @@ def _invalid_setting(name: str, expected: str) -> ArgumentError:
     return ArgumentError(f"{name}: expected {expected}, got {value!r}; correct or unset it")
 
 
-def check_timeout(seconds: object) -> float:
-    """Validate a timeout in seconds, and return it as a float."""
-    valid = isinstance(seconds, int | float) and not isinstance(seconds, bool)
-    if not valid or not 0 < float(seconds) <= MAX_TIMEOUT:  # type: ignore[arg-type]
-        raise ArgumentError(
-            f"timeout must be a positive, finite number of seconds, at most 1e8, got {seconds!r}"
-        )
-    return float(seconds)  # type: ignore[arg-type]
+def check_timeout(timeout: object) -> float:
+    """Validate a timeout, which is a ``timedelta`` or a number of seconds. Return the seconds."""
+    seconds = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
+    if isinstance(seconds, int | float) and seconds is not True and 0 < seconds <= MAX_TIMEOUT:
+        return float(seconds)
+    raise ArgumentError(
+        f"timeout must be a positive timedelta or number of seconds, at most 1e8 s, got {timeout!r}"
+    )

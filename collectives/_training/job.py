@@ -17,7 +17,6 @@ from .._network.rendezvous import Rendezvous
 from .._runtime.bind import default_group
 from .._runtime.device import pick_device
 from .._runtime.launch import Launch, address_of, find_launch, unfinished_launch
-from .._runtime.settings import check_timeout
 from .._runtime.store import connect_store, single_process_store
 from .._runtime.timeouts import CallTimeoutError, call_with_timeout
 from .._utils.reporting import at_rank
@@ -47,15 +46,12 @@ class Job:
         backend: The backend for ``init_process_group``. Defaults to gloo on the CPU, and to
             PyTorch's default on an accelerator.
         timeout: The timeout in seconds for starting, for ending, and of the new process group.
-
-    Raises:
-        ArgumentError: If ``timeout`` is not a positive number.
     """
 
     def __init__(self, *, device: torch.device | None, backend: str | None, timeout: float) -> None:
         self._device = device
         self._backend = backend
-        self._timeout = check_timeout(timeout)
+        self._timeout = timeout
         self._group: ProcessGroup | None = None
 
     def __getstate__(self) -> dict[str, object]:
