@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from collectives import Exchange
-    from collectives._engine.interfaces import Parts
+    from collectives._training.parts.state import PartsState
 
 _Strategy: Any = object  # This stands for the class that a mixin is combined with.
 
@@ -41,7 +41,7 @@ def sync_scaler(precision: object, exchange: Exchange | None) -> None:
         share_overflows(scaler, exchange)
 
 
-def check_strategy(strategy: object, parts: Parts, *, exporter: str) -> None:
+def check_strategy(strategy: object, parts: PartsState, *, exporter: str) -> None:
     """Raise unless a strategy keeps the parts apart. ``exporter`` is the module that has one."""
     bases = [base.__name__ for base in type(strategy).__mro__]
     comes_first = "PartsMixin" in bases and "Strategy" in bases[bases.index("PartsMixin") :]
@@ -64,7 +64,7 @@ def check_strategy(strategy: object, parts: Parts, *, exporter: str) -> None:
     )
 
 
-def check_trainer(trainer: Any, parts: Parts) -> None:
+def check_trainer(trainer: Any, parts: PartsState) -> None:
     """Raise if a Trainer would take parts for replicas. Any may evaluate on one device."""
     if trainer.world_size > 1 or trainer.state.fn == "fit":
         # In a project with its own `adapters`, this is collectives.adapters.lightning.

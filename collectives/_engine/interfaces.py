@@ -1,4 +1,4 @@
-"""What the engine, the operations and the adapters see of objects from other layers.
+"""What the engine and the operations see of objects from other layers.
 
 mypy checks each implementation where the upper layer hands its object to the engine.
 """
@@ -34,18 +34,7 @@ class Owner(Protocol):
 
 
 class Parts(Protocol):
-    """A model whose weights differ between ranks. ``PartsState`` implements this protocol.
-
-    Attributes:
-        module: The model.
-        operation: The function that the user has called on the model, such as ``rank_local``.
-    """
-
-    module: Module
-    operation: str
-
-    def prepare(self, *, is_final: bool = True) -> None:
-        """Start a run. All ranks call this method before DDP sees the model."""
+    """A model whose weights differ between ranks. ``PartsState`` implements this protocol."""
 
     def uses(self, exchange: Owner | None) -> bool:
         """Return whether the parts were declared with ``exchange``."""

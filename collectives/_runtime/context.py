@@ -28,7 +28,6 @@ class Context:
         group: The process group, such as ``torch.distributed.group.WORLD``. Unlike in torch, None
             means a single process, and not the default group.
         source: The name of the runtime for error messages, such as "Trainer" or "script".
-        transport: A transport to use instead of ``group``. The simulator sets this.
     """
 
     rank: int
@@ -38,7 +37,6 @@ class Context:
     device: torch.device
     group: ProcessGroup | None
     source: str
-    transport: Transport | None = None
 
     def __deepcopy__(self, memo: dict[int, object]) -> Context:
         """Return ``self``, because a process group cannot be copied."""
@@ -50,3 +48,10 @@ class Context:
             f"cannot pickle a Context {at_rank(self)}. Pickle the adapter instead, and call"
             " adapter.context() after loading it"
         )
+
+
+@dataclass(frozen=True, slots=True)
+class SimulatedContext(Context):
+    """The context of a simulated rank, which has a transport instead of a process group."""
+
+    transport: Transport

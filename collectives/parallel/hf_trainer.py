@@ -23,7 +23,6 @@ if TYPE_CHECKING:
     from torch import nn
 
     from .. import Context
-    from .._engine.interfaces import Parts
 
 _HINT = (
     "Launch the script with torchrun or accelerate, and without GPUs pass use_cpu=True to the"
@@ -112,7 +111,7 @@ class HFTrainerAdapter(Adapter):
                 f" {type(trainer).__name__}; omit it, because the adapter uses trainer.model"
             )
 
-    def adopt(self, parts: Parts) -> NoReturn:
+    def adopt(self, parts: Any) -> NoReturn:
         """Refuse a model with rank-local parts, which this Trainer would clip and save wrongly."""
         raise ContextError(
             f"{parts.operation}: the Trainer of transformers is not supported, because it clips and"

@@ -9,7 +9,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from ._core import Group, RankAndSize, group_along, is_capturing, rank_error
+from ._core import Group, RankAndSize, group_along, index_of_axis, is_capturing, rank_error
 from .consistency import (
     check_fsdp_mesh,
     check_same_sample,
@@ -132,7 +132,7 @@ class _Groups(NamedTuple):
 
 @lru_cache(maxsize=1024, typed=True)
 def _find_groups(topology: Topology, rank: int, *axes: Axis) -> _Groups:
-    indices = [topology.axis_index(axis, _OPERATION) for axis in axes]
+    indices = [index_of_axis(topology, axis, _OPERATION) for axis in axes]
     if len(set(indices)) < len(indices):
         raise rank_error(
             RankAndSize(rank, topology.size),

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, TypeVar
 import torch
 
 from .._group_exchanges import simulated_rank
-from .._runtime.context import Context
+from .._runtime.context import Context, SimulatedContext
 from ..errors import ArgumentError
 from ..exchange import Adapter
 from ._world import SimulatedTransport, Traffic, World
@@ -41,7 +41,7 @@ class SimulatedAdapter(Adapter):
 
     def context(self) -> Context:
         """Return the context of this rank. All simulated ranks use the CPU of one host."""
-        return Context(
+        return SimulatedContext(
             rank=self.rank,
             size=self.size,
             local_rank=self.rank,

@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, cast
 
+from .mesh import index_of_axis
+
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
@@ -74,7 +76,7 @@ def group_along(
     Raises:
         TopologyError: An axis does not exist. The message names ``operation``.
     """
-    indices = sorted([topology.axis_index(axis, operation) for axis in axes])
+    indices = sorted([index_of_axis(topology, axis, operation) for axis in axes])
     mesh = cast("Cartesian", topology)
     ranks = [rank]
     # Each axis replaces every rank by its line along that axis. For rank 4 of a 2 x 3 mesh, the

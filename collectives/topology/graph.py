@@ -45,22 +45,6 @@ class Topology(ABC):
     def to_graph(self) -> Graph:
         """Return the topology as a graph with an edge from each rank to each of its neighbors."""
 
-    def axis_index(self, axis: str | int | None, operation: str = "axis_index") -> int:
-        """Return the position of an axis in ``axes`` and ``shape``.
-
-        Args:
-            axis: Name or index; ``None`` means the only axis.
-            operation: The operation to name in error messages.
-
-        Raises:
-            TopologyError: There is no such axis. Only a Ring or a Mesh has axes.
-        """
-        kind = type(self).__name__
-        raise TopologyError(
-            f"{operation}: expected a Ring or a Mesh for axis={axis!r}, got a {kind} of"
-            f" {self.size} ranks, which has no axes; use permute, neighbor_all_reduce or gossip_"
-        )
-
     def mixing_matrix(self) -> NDArray[np.float64]:
         """Return the matrix ``W`` of one averaging step, ``x[i] = sum_j W[i, j] * x[j]``.
 

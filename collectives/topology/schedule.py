@@ -39,7 +39,7 @@ class Schedule(Topology):
     """
 
     graphs: tuple[Graph, ...]  # The graphs of one period.
-    _short_repr: str = field(default="", compare=False)
+    _short_repr: str = field(default="", init=False, compare=False)
 
     __iter__ = None  # Otherwise, iteration would call __getitem__ forever.
 
@@ -88,8 +88,9 @@ class Schedule(Topology):
             graphs.append(make_graph(size, edges, weights=halves, self_weights=halves))
         if size == 1:  # A single rank has no peer, but a period needs a step.
             graphs.append(Graph(size, edges=(), weights=()))
-        name = f"Schedule.one_peer_exponential({size})"
-        return Schedule(size, graphs=tuple(graphs), _short_repr=name)
+        schedule = Schedule(size, graphs=tuple(graphs))
+        object.__setattr__(schedule, "_short_repr", f"Schedule.one_peer_exponential({size})")
+        return schedule
 
     @property
     def period(self) -> int:

@@ -12,6 +12,7 @@ from ..._protocol.plan import find_axis
 from ..._utils.call_site import find_call_site
 from ..._utils.reporting import rank_error
 from ...topology._group import group_along
+from ...topology.mesh import index_of_axis
 
 if TYPE_CHECKING:
     from ..._protocol.plan import Axis
@@ -116,6 +117,6 @@ def find_replicas(exchange: Exchange, replicate: Axis | Sequence[Axis], operatio
     if isinstance(replicate, str) or not isinstance(replicate, Sequence):
         replicate = [replicate]
     mesh, _ = find_axis(exchange.topology, 0, operation)
-    replicated = {mesh.axis_index(axis, operation) for axis in replicate}
+    replicated = {index_of_axis(mesh, axis, operation) for axis in replicate}
     other_axes = [axis for axis in range(len(mesh.axes)) if axis not in replicated]
     return group_along(mesh, exchange.rank, other_axes, operation)

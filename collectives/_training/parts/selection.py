@@ -18,6 +18,7 @@ from ..._utils.torch_internals import (
 )
 from ...errors import ContextError
 from ...topology._group import group_along
+from ...topology.mesh import index_of_axis
 from ..agreement import gather_json
 from .ddp import abbreviate, named_tensors
 
@@ -110,7 +111,7 @@ class Selection:
             only_this_rank = group_along(topology, rank, [])
             return Place(part=rank, parts=exchange.size, copies=only_this_rank)
 
-        index = topology.axis_index(self.axis, self.operation)
+        index = index_of_axis(topology, self.axis, self.operation)
         along_axis = group_along(topology, rank, [index])
         shape = along_axis.mesh.shape
         other_axes = [axis for axis in range(len(shape)) if axis != index]

@@ -26,7 +26,15 @@ from torch import Tensor, nn
 from torch.distributed.fsdp import FSDPModule, FullyShardedDataParallel
 from torch.nn.parallel import DistributedDataParallel
 
-from .._core import Group, RankAndSize, find_replicas, group_along, pytree, rank_error
+from .._core import (
+    Group,
+    RankAndSize,
+    find_replicas,
+    group_along,
+    index_of_axis,
+    pytree,
+    rank_error,
+)
 from ..conversion import find_conversions
 from ..sharded import full_tensor
 from . import requirements
@@ -255,7 +263,7 @@ class _ReplicaFinder:
 
         def names_of(axes: Sequence[Axis]) -> tuple[str, ...]:
             """Normalize axes. One that has a single rank makes no difference."""
-            indices = {mesh.axis_index(axis, _OPERATION) for axis in axes}
+            indices = {index_of_axis(mesh, axis, _OPERATION) for axis in axes}
             return tuple(mesh.axes[index] for index in sorted(indices) if mesh.shape[index] > 1)
 
         split_axes: list[Axis] = []
