@@ -13,6 +13,7 @@ from torch import distributed as dist
 from torch.distributed import PrefixStore, Store  # type: ignore[attr-defined]
 
 from .._engine.registry import registry
+from .._network.connection import describe_departure
 from .._network.rendezvous import Rendezvous
 from .._runtime.bind import default_group
 from .._runtime.device import pick_device
@@ -27,7 +28,6 @@ if TYPE_CHECKING:
 
     from torch.distributed import ProcessGroup
 
-    from .._network.connection import Outcome
 
 # With this margin in seconds, the rendezvous raises first. Its error names the missing ranks.
 _TIMEOUT_MARGIN = 2
@@ -122,8 +122,7 @@ class Job:
         could block while other ranks are still in a collective.
         """
         self._group = None
-        reason, outcome = _describe_departure(exception)
-        registry.leave_all(reason, outcome)
+        registry.leave_all(*describe_departure(exception))
 
     def _find_launch(self, rank_and_size: tuple[int, int] | None) -> Launch | None:
         if rank_and_size is None:
@@ -201,14 +200,7 @@ def leave_groups(groups: Sequence[ProcessGroup], exception: BaseException) -> No
         groups: The process groups that the exception concerns. There may be none.
         exception: The exception, whose type and text the other ranks show.
     """
-    reason, outcome = _describe_departure(exception)
-    registry.leave(groups, reason, outcome)
-
-
-def _describe_departure(exception: BaseException) -> tuple[str, Outcome]:
-    if isinstance(exception, SystemExit) and not exception.code:
-        return "exited", "finished"
-    return f"raised {type(exception).__name__}: {exception}", "failed"
+    registry.leave(groups, *describe_departure(exception))
 
 
 def _set_device(device: torch.device) -> None:

@@ -45,7 +45,7 @@ def test_adapter_of_the_architecture_page(rank: int) -> None:
     assert exchange.size == 1
 
 
-class Hooks:
+class Hooks(Adapter):
     """Notes the calls of its hooks."""
 
     def __init__(self, adapter: Adapter) -> None:
@@ -71,14 +71,15 @@ class Hooks:
         return None
 
 
-class DerivedHooks(Hooks, Adapter):
-    pass
+def test_an_adapter_must_derive_from_the_base_class() -> None:
+    lookalike: Any = SimpleNamespace(context=RawDDPAdapter().context)
+    with pytest.raises(ArgumentError, match=r"must derive from collectives\.Adapter"):
+        Exchange(Ring, lookalike)
 
 
-@pytest.mark.parametrize("kind", [Hooks, DerivedHooks])
-def test_hooks_are_called_with_and_without_the_base_class(kind: Any) -> None:
+def test_hooks_are_called() -> None:
     def program(adapter: Adapter) -> None:
-        hooks = kind(adapter)
+        hooks = Hooks(adapter)
         exchange = Exchange(Ring, hooks)
         exchange.shift(torch.ones(1))
         exchange.gossip_([torch.ones(1)])  # This needs the default of ddp().
@@ -89,10 +90,9 @@ def test_hooks_are_called_with_and_without_the_base_class(kind: Any) -> None:
     simulate(2, program)
 
 
-@pytest.mark.parametrize("kind", [Hooks, DerivedHooks])
-def test_a_runtime_that_counts_batches_must_know_a_shuffled_loader(kind: Any) -> None:
-    exchange = Exchange(Ring, kind(RawDDPAdapter(device="cpu")))
-    assert repr(exchange) == f"Exchange(Ring, {kind.__name__})"
+def test_a_runtime_that_counts_batches_must_know_a_shuffled_loader() -> None:
+    exchange = Exchange(Ring, Hooks(RawDDPAdapter(device="cpu")))
+    assert repr(exchange) == "Exchange(Ring, Hooks)"
     dataset: Any = torch.arange(7)
     loader = DataLoader(dataset, sampler=DistributedSampler(dataset, num_replicas=1, rank=0))
     with pytest.raises(ArgumentError, match="the sampler shuffles"):

@@ -23,7 +23,6 @@ from torch.utils.data import (
     Subset,
 )
 
-from ..._utils.torch_internals import unwrap_lightning_data
 from ...exchange import Adapter
 from .columns import SampleError
 from .even_steps import loader_length
@@ -53,7 +52,7 @@ def find_indices(
         is_from_fabric = unwrap_lightning_data(inner) is not inner
         # A Trainer starts the workers of its training loader before set_epoch, even for epoch 0.
         # Only a runtime that runs the loop overrides this hook.
-        runs_loop = getattr(adapter.count_batches, "__func__", None) is not Adapter.count_batches
+        runs_loop = type(adapter).count_batches is not Adapter.count_batches
         may_be_reshuffled = distributed.epoch != 0 or runs_loop or is_from_fabric
         if may_be_reshuffled:
             problem = "the sampler shuffles, and its epoch may have changed since the pass began"
@@ -72,6 +71,20 @@ def describe_dataset(dataset: Any) -> str:
     indices = np.asarray(dataset.indices, dtype=np.int64)
     checksum = zlib.crc32(indices.tobytes())
     return f"Subset #{checksum:08x} with {len(dataset)} of {describe_dataset(dataset.dataset)}"
+
+
+def unwrap_lightning_data(wrapper: Any) -> Any:
+    """Return the loader or sampler in a wrapper of Lightning's that keeps its order.
+
+    Any other object is returned as it is, and so is a wrapper whose attribute has been renamed.
+    """
+    attributes = {  # private Lightning API
+        "_FabricDataLoader": "_dataloader",
+        "_IndexBatchSamplerWrapper": "_batch_sampler",
+        "_DatasetSamplerWrapper": "_sampler",
+    }
+    attribute = attributes.get(type(wrapper).__name__)
+    return wrapper if attribute is None else getattr(wrapper, attribute, wrapper)
 
 
 def _find_sampler(loader: Any) -> Any:
