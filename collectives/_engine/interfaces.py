@@ -5,7 +5,7 @@ mypy checks each implementation where the upper layer hands its object to the en
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 if TYPE_CHECKING:
     from torch.nn import Module
@@ -14,10 +14,16 @@ if TYPE_CHECKING:
 
 
 class Runtime(Protocol):
-    """The hooks of :class:`~collectives.Adapter` that an exchange reads."""
+    """The hooks of :class:`~collectives.Adapter` that an exchange calls."""
 
     def context(self) -> Context:
         """Return the rank, world size, device and process group."""
+
+    def attach(self, exchange: Any) -> None:
+        """Register an Exchange with the running loop."""
+
+    def is_attached(self, exchange: Any) -> bool:
+        """Return whether the running loop knows the Exchange."""
 
     def step(self) -> tuple[int, ...]:
         """Return the position of the training loop."""
@@ -26,17 +32,10 @@ class Runtime(Protocol):
         """Return the DDP wrapper that the runtime has created."""
 
 
-class Owner(Protocol):
-    """The :class:`~collectives.Exchange` that owns an endpoint."""
-
-    def _attach(self, *, has_new_group: bool) -> None:
-        """Tell the runtime about this Exchange, if the process group or the loop is new."""
-
-
 class Parts(Protocol):
     """A model whose weights differ between ranks. ``PartsState`` implements this protocol."""
 
-    def uses(self, exchange: Owner | None) -> bool:
+    def uses(self, exchange: object) -> bool:
         """Return whether the parts were declared with ``exchange``."""
 
     def is_part(self) -> bool:
