@@ -1,11 +1,11 @@
-"""What the engine, the operations and the adapters see of objects from other layers.
+"""What the engine and the operations see of objects from other layers.
 
 mypy checks each implementation where the upper layer hands its object to the engine.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 if TYPE_CHECKING:
     from torch.nn import Module
@@ -14,10 +14,16 @@ if TYPE_CHECKING:
 
 
 class Runtime(Protocol):
-    """The hooks of :class:`~collectives.Adapter` that an exchange reads."""
+    """The hooks of :class:`~collectives.Adapter` that an exchange calls."""
 
     def context(self) -> Context:
         """Return the rank, world size, device and process group."""
+
+    def attach(self, exchange: Any) -> None:
+        """Register an Exchange with the running loop."""
+
+    def is_attached(self, exchange: Any) -> bool:
+        """Return whether the running loop knows the Exchange."""
 
     def step(self) -> tuple[int, ...]:
         """Return the position of the training loop."""
@@ -26,28 +32,10 @@ class Runtime(Protocol):
         """Return the DDP wrapper that the runtime has created."""
 
 
-class Owner(Protocol):
-    """The :class:`~collectives.Exchange` that owns an endpoint."""
-
-    def _attach(self, *, has_new_group: bool) -> None:
-        """Tell the runtime about this Exchange, if the process group or the loop is new."""
-
-
 class Parts(Protocol):
-    """A model whose weights differ between ranks. ``PartsState`` implements this protocol.
+    """A model whose weights differ between ranks. ``PartsState`` implements this protocol."""
 
-    Attributes:
-        module: The model.
-        operation: The function that the user has called on the model, such as ``rank_local``.
-    """
-
-    module: Module
-    operation: str
-
-    def prepare(self, *, is_final: bool = True) -> None:
-        """Start a run. All ranks call this method before DDP sees the model."""
-
-    def uses(self, exchange: Owner | None) -> bool:
+    def uses(self, exchange: object) -> bool:
         """Return whether the parts were declared with ``exchange``."""
 
     def is_part(self) -> bool:

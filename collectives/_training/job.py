@@ -13,11 +13,11 @@ from torch import distributed as dist
 from torch.distributed import PrefixStore, Store  # type: ignore[attr-defined]
 
 from .._engine.registry import registry
+from .._network.connection import describe_departure
 from .._network.rendezvous import Rendezvous
 from .._runtime.bind import default_group
 from .._runtime.device import pick_device
 from .._runtime.launch import Launch, address_of, find_launch, unfinished_launch
-from .._runtime.settings import check_timeout
 from .._runtime.store import connect_store, single_process_store
 from .._runtime.timeouts import CallTimeoutError, call_with_timeout
 from .._utils.reporting import at_rank
@@ -28,7 +28,6 @@ if TYPE_CHECKING:
 
     from torch.distributed import ProcessGroup
 
-    from .._network.connection import Outcome
 
 # With this margin in seconds, the rendezvous raises first. Its error names the missing ranks.
 _TIMEOUT_MARGIN = 2
@@ -47,15 +46,12 @@ class Job:
         backend: The backend for ``init_process_group``. Defaults to gloo on the CPU, and to
             PyTorch's default on an accelerator.
         timeout: The timeout in seconds for starting, for ending, and of the new process group.
-
-    Raises:
-        ArgumentError: If ``timeout`` is not a positive number.
     """
 
     def __init__(self, *, device: torch.device | None, backend: str | None, timeout: float) -> None:
         self._device = device
         self._backend = backend
-        self._timeout = check_timeout(timeout)
+        self._timeout = timeout
         self._group: ProcessGroup | None = None
 
     def __getstate__(self) -> dict[str, object]:
@@ -126,8 +122,7 @@ class Job:
         could block while other ranks are still in a collective.
         """
         self._group = None
-        reason, outcome = _describe_departure(exception)
-        registry.leave_all(reason, outcome)
+        registry.leave_all(*describe_departure(exception))
 
     def _find_launch(self, rank_and_size: tuple[int, int] | None) -> Launch | None:
         if rank_and_size is None:
@@ -205,14 +200,7 @@ def leave_groups(groups: Sequence[ProcessGroup], exception: BaseException) -> No
         groups: The process groups that the exception concerns. There may be none.
         exception: The exception, whose type and text the other ranks show.
     """
-    reason, outcome = _describe_departure(exception)
-    registry.leave(groups, reason, outcome)
-
-
-def _describe_departure(exception: BaseException) -> tuple[str, Outcome]:
-    if isinstance(exception, SystemExit) and not exception.code:
-        return "exited", "finished"
-    return f"raised {type(exception).__name__}: {exception}", "failed"
+    registry.leave(groups, *describe_departure(exception))
 
 
 def _set_device(device: torch.device) -> None:
