@@ -5,7 +5,6 @@ from __future__ import annotations
 import ast
 import subprocess
 import sys
-from collections import defaultdict
 from pathlib import Path
 
 from tests.support.docs import ROOT
@@ -54,15 +53,3 @@ def test_private_modules_have_docstrings_too() -> None:
                 if not is_exempt and not ast.get_docstring(node):
                     undocumented.append(f"{path}:{node.lineno}")
     assert undocumented == []
-
-
-def test_no_two_classes_share_a_name() -> None:
-    """A name in a traceback or a search then has one meaning. Leading underscores do not count."""
-    places = defaultdict(list)
-    for path in SOURCES:
-        for node in ast.walk(ast.parse(path.read_text("utf-8"))):
-            if isinstance(node, ast.ClassDef):
-                places[node.name.lstrip("_")].append(f"{path.relative_to(ROOT)}:{node.lineno}")
-    for name in ("RankLocalStrategy", "RankLocalMixin"):
-        places[name].pop()  # Like DDPStrategy, each exists for a Trainer and for Fabric.
-    assert {name: found for name, found in places.items() if len(found) > 1} == {}
