@@ -150,14 +150,6 @@ ACCELERATOR_ATTRIBUTES = (
     "state",
 )
 
-# Only the tests check this table. Without TRL's head, trl_head.py merely loses an optimization.
-TRL = Library(
-    name="trl",
-    minimum="1.20",
-    tested="1.20",
-    names={"trl.kernels:ChunkedLogProbFunction.forward": ("hidden", "weight", "bias", "targets")},
-)
-
 
 def check_library(library: Library, *, operation: str, remedy: str) -> None:
     """Raise unless the installed library is recent enough, and has all names that we rely on.

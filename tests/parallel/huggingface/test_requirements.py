@@ -16,11 +16,18 @@ from collectives.parallel import context_parallel
 from collectives.parallel.huggingface.requirements import (
     ACCELERATE,
     TRANSFORMERS,
-    TRL,
     Library,
     check_library,
 )
 from tests.support.language_models import make_batch, sharding_error, small_model
+
+# Only the tests check this table. Without TRL's head, trl_head.py merely loses an optimization.
+TRL = Library(
+    name="trl",
+    minimum="1.20",
+    tested="1.20",
+    names={"trl.kernels:ChunkedLogProbFunction.forward": ("hidden", "weight", "bias", "targets")},
+)
 
 
 def assert_refused(model: Any, message: str) -> None:
