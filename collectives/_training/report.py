@@ -5,11 +5,12 @@ from __future__ import annotations
 import time
 import weakref
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from statistics import fmean
 from typing import TYPE_CHECKING, NamedTuple
 
 from .._engine.statistics import Statistics
+from .._utils.reporting import align
 
 if TYPE_CHECKING:
     from ..exchange import Exchange
@@ -273,20 +274,8 @@ def format_table(ranks: UsageByRank, *, title: str) -> str:
             "-" if straggler is None else f"rank {straggler}",
         )
         rows.append(row)
-    lines = _align(rows)
+    lines = align(rows, sides="<>>>>", gap="   ")
     return "\n".join([f"{title}:", "", *lines, "", *_NOTES])
-
-
-def _align(rows: Sequence[Sequence[str]]) -> list[str]:
-    """Return a line for each row, with the first column flush left and the others flush right."""
-    columns = zip(*rows, strict=True)
-    widths = [max(map(len, column)) for column in columns]
-    lines = []
-    for row in rows:
-        cells = [cell.rjust(width) for cell, width in zip(row, widths, strict=True)]
-        cells[0] = row[0].ljust(widths[0])
-        lines.append("   ".join(cells))
-    return lines
 
 
 def _format_bytes(nbytes: float) -> str:

@@ -1,7 +1,8 @@
-"""Builds the error messages that name the operation, the rank and a remedy."""
+"""Builds tables, and the error messages that name the operation, the rank and a remedy."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import NamedTuple, Protocol
 
 from ..errors import ArgumentError, CollectivesError
@@ -49,3 +50,17 @@ def rank_error(
     if remedy:
         message = f"{message}; {remedy}"
     return kind(message)
+
+
+def align(rows: Sequence[Sequence[str]], *, sides: str, gap: str) -> list[str]:
+    """Return the lines of a table whose columns are as wide as their longest cells.
+
+    ``sides`` has a ``<`` for each column that is flush left, and a ``>`` for each other column.
+    """
+    columns = zip(*rows, strict=True)
+    widths = [max(map(len, column)) for column in columns]
+    lines = []
+    for row in rows:
+        cells = map("{:{}{}}".format, row, sides, widths)
+        lines.append(gap.join(cells).rstrip())
+    return lines
