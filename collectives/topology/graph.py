@@ -196,9 +196,7 @@ def check_sequence(operation: str, name: str, values: Iterable[T]) -> tuple[T, .
 
 
 def _rows_sum_to_one(matrix: NDArray[np.float64]) -> bool:
-    row_sums = matrix.sum(axis=1)
-    errors = np.abs(row_sums - 1)
-    return bool(errors.max() <= ROUNDING)
+    return np.allclose(matrix.sum(axis=1), 1, rtol=0, atol=ROUNDING)
 
 
 def _columns_sum_to_one(matrix: NDArray[np.float64]) -> bool:
