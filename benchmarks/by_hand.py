@@ -12,7 +12,9 @@ from typing import Protocol
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
-from torch.nn.functional import cross_entropy, logsigmoid, pad, scaled_dot_product_attention
+from torch.nn.functional import cross_entropy, pad, scaled_dot_product_attention, softplus
+
+from . import messages
 
 aten = torch.ops.aten
 
@@ -102,13 +104,12 @@ def _visible_tokens(hop: int, num_tokens: int) -> tuple[slice, slice]:
     return slice(half, None), everything
 
 
-def _pass_around(key: Tensor, value: Tensor) -> Iterator[list[Tensor]]:
-    """Yield the keys and values of each rank, while those of the next one are arriving."""
-    block = [key.contiguous(), value.contiguous()]
+def _pass_around(block: Tensor) -> Iterator[Tensor]:
+    """Yield the block of each rank, while that of the next one is arriving."""
     for _ in range(dist.get_world_size() - 1):
-        wait_for_block = _start_rotation(block)
+        wait_for_block = _start_rotation([block])
         yield block
-        block = wait_for_block()
+        (block,) = wait_for_block()
     yield block
 
 
@@ -119,13 +120,14 @@ class ZigzagRingAttention(torch.autograd.Function):
     def forward(ctx: FunctionContext, query: Tensor, key: Tensor, value: Tensor) -> Tensor:
         """Attend to each block, and merge the results in float32."""
         flash_attention = aten._scaled_dot_product_flash_attention
-        blocks = _pass_around(key, value)
-        part, lse, *_, seed, offset, _ = flash_attention(query, *next(blocks), is_causal=True)
+        blocks = _pass_around(torch.stack([key, value]))
+        own_block = next(blocks)
+        part, lse, *_, seed, offset, _ = flash_attention(query, key, value, is_causal=True)
         output: Tensor = part.float()
 
         for hop, block in enumerate(blocks, start=1):
             rows, columns = _visible_tokens(hop, query.size(2))
-            visible = [x[:, :, columns] for x in block]
+            visible = block[..., columns, :].unbind()
             part, part_lse, *_ = flash_attention(query[:, :, rows], *visible)
             lse_so_far = lse[:, :, rows]
             weight = torch.sigmoid(part_lse - lse_so_far)
@@ -133,18 +135,18 @@ class ZigzagRingAttention(torch.autograd.Function):
             torch.logaddexp(lse_so_far, part_lse, out=lse_so_far)
 
         output = output.to(query.dtype)
-        ctx.save_for_backward(query, key, value, output, lse, seed, offset)
+        ctx.save_for_backward(query, own_block, output, lse, seed, offset)
         return output
 
     @staticmethod
     def backward(ctx: FunctionContext, grad: Tensor) -> tuple[Tensor, ...]:
         """Pass the blocks around again, each followed by the sum of its gradients so far."""
-        query, key, value, output, lse, seed, offset = ctx.saved_tensors
+        query, block, output, lse, seed, offset = ctx.saved_tensors
 
-        def gradients(hop: int, block: Sequence[Tensor]) -> Sequence[Tensor]:
+        def gradients(hop: int, block: Tensor) -> Sequence[Tensor]:
             rows, columns = _visible_tokens(hop, query.size(2))
             queries = query[:, :, rows]
-            keys, values = (x[:, :, columns] for x in block)
+            keys, values = block[..., columns, :].unbind()
             parts: Sequence[Tensor] = aten._scaled_dot_product_flash_attention_backward(
                 grad[:, :, rows],
                 queries,
@@ -163,23 +165,26 @@ class ZigzagRingAttention(torch.autograd.Function):
             )
             return parts
 
-        blocks = _pass_around(key, value)
-        query_part, *block_parts = gradients(0, next(blocks))
+        wait = _start_rotation([block])
+        query_part, *block_parts = gradients(0, block)
         grad_query = query_part.float()
-        sums = [part.float().contiguous() for part in block_parts]
-        wait_for_sums = _start_rotation(sums)
+        sums = torch.stack(block_parts).float()
+        upcoming = wait()
 
-        for hop, block in enumerate(blocks, start=1):
+        size = dist.get_world_size()
+        for hop in range(1, size):
+            (block,) = upcoming
+            # One call of NCCL carries this block and the gradients of the previous block.
+            wait = _start_rotation([sums, block] if hop < size - 1 else [sums])
             rows, columns = _visible_tokens(hop, query.size(2))
             query_part, *block_parts = gradients(hop, block)
             grad_query[:, :, rows].add_(query_part)
-            sums = wait_for_sums()
-            for total, part in zip(sums, block_parts, strict=True):
+            sums, *upcoming = wait()
+            for total, part in zip(sums.unbind(), block_parts, strict=True):
                 total[:, :, columns].add_(part)
-            wait_for_sums = _start_rotation(sums)
 
-        totals = [grad_query, *wait_for_sums()]
-        return tuple(x.to(query.dtype) for x in totals)
+        (sums,) = _start_rotation([sums])()
+        return grad_query.to(query.dtype), *sums.to(query.dtype).unbind()
 
 
 ring_attention: Callable[[Tensor, Tensor, Tensor], Tensor] = ZigzagRingAttention.apply
@@ -205,16 +210,22 @@ class AllToAll(torch.autograd.Function):
 _all_to_all: Callable[[Tensor], Tensor] = AllToAll.apply
 
 
-def _split_by_heads(x: Tensor) -> Tensor:
-    """Trade all heads of this rank's tokens for this rank's heads of all tokens."""
-    by_rank = x[0].unflatten(0, (dist.get_world_size(), -1))  # (rank, head, token, dim)
-    received = _all_to_all(by_rank.transpose(1, 2))  # (rank, token, head, dim)
-    return received.flatten(0, 1).transpose(0, 1)[None]
+def _split_by_heads(*tensors: Tensor, order: Tensor | None = None) -> Sequence[Tensor]:
+    """Trade all heads of this rank's tokens for this rank's heads of all tokens, in one call.
+
+    The results have the shape ``(token, head, dim)``. ``order`` rearranges their tokens.
+    """
+    size = dist.get_world_size()
+    by_rank = [x.squeeze(0).unflatten(0, (size, -1)).transpose(1, 2) for x in tensors]
+    received = _all_to_all(torch.cat(by_rank, dim=2))  # (rank, token, head, dim)
+    by_token = received.flatten(0, 1)
+    if order is not None:
+        by_token = by_token.index_select(0, order)
+    return by_token.split_with_sizes([x.size(2) for x in by_rank], dim=1)
 
 
-def _split_by_tokens(x: Tensor) -> Tensor:
-    """Reverse :func:`_split_by_heads`."""
-    by_token = x[0].transpose(0, 1)
+def _split_by_tokens(by_token: Tensor) -> Tensor:
+    """Reverse :func:`_split_by_heads` for one tensor."""
     by_rank = by_token.unflatten(0, (dist.get_world_size(), -1))  # (rank, token, head, dim)
     received = _all_to_all(by_rank)
     by_token = received.transpose(0, 1).flatten(1, 2)
@@ -228,10 +239,8 @@ def causal_attention(query: Tensor, key: Tensor, value: Tensor) -> Tensor:
 
 def ulysses_attention(query: Tensor, key: Tensor, value: Tensor) -> Tensor:
     """Compute attention with the algorithm of DeepSpeed Ulysses."""
-    query = _split_by_heads(query)
-    key = _split_by_heads(key)
-    value = _split_by_heads(value)
-    return _split_by_tokens(causal_attention(query, key, value))
+    inputs = [x.transpose(0, 1)[None] for x in _split_by_heads(query, key, value)]
+    return _split_by_tokens(causal_attention(*inputs).squeeze(0).transpose(0, 1))
 
 
 class PackedUlyssesAttention:
@@ -251,10 +260,7 @@ class PackedUlyssesAttention:
 
     def __call__(self, query: Tensor, key: Tensor, value: Tensor) -> Tensor:
         """Attend causally within each document."""
-        inputs = []
-        for x in (query, key, value):
-            by_token = _split_by_heads(x)[0].transpose(0, 1)
-            inputs.append(by_token.index_select(0, self._to_text_order))
+        inputs = _split_by_heads(query, key, value, order=self._to_text_order)
         output, *_ = aten._flash_attention_forward(
             *inputs,
             cum_seq_q=self._bounds,
@@ -266,7 +272,7 @@ class PackedUlyssesAttention:
             return_debug_mask=False,
         )
         output = output.index_select(0, self._to_shard_order)
-        return _split_by_tokens(output.transpose(0, 1)[None])
+        return _split_by_tokens(output)
 
 
 # ---- Images that are split by rows, in the channels-last format ----------------------------------
@@ -380,6 +386,8 @@ def split_by_rows(model: nn.Module) -> None:
 
 
 def _all_gather(x: Tensor) -> Tensor:
+    if x.is_cpu:
+        return messages.all_gather(x)
     result = x.new_empty(dist.get_world_size() * len(x), x.size(1))
     dist.all_gather_single(result, x)
     return result
@@ -396,6 +404,8 @@ class AllGather(torch.autograd.Function):
     @staticmethod
     def backward(_ctx: FunctionContext, grad: Tensor) -> Tensor:
         """Add up all ranks' gradients of this rank's rows."""
+        if grad.is_cpu:
+            return messages.reduce_scatter(grad.contiguous())
         result = grad.new_empty(len(grad) // dist.get_world_size(), grad.size(1))
         dist.reduce_scatter_single(result, grad.contiguous())
         return result
@@ -404,20 +414,41 @@ class AllGather(torch.autograd.Function):
 _gather_with_grad: Callable[[Tensor], Tensor] = AllGather.apply
 
 
-def clip_loss(image: Tensor, text: Tensor, scale: Tensor) -> Tensor:
-    """Compute open_clip's loss with ``local_loss=True, gather_with_grad=True``."""
+def _own_labels(image: Tensor) -> Tensor:
     first = dist.get_rank() * len(image)
-    labels = torch.arange(first, first + len(image), device=image.device)
-    logits_per_image = scale * image @ _gather_with_grad(text).T
-    logits_per_text = scale * text @ _gather_with_grad(image).T
-    image_loss = cross_entropy(logits_per_image, labels)
-    text_loss = cross_entropy(logits_per_text, labels)
+    return torch.arange(first, first + len(image), device=image.device)
+
+
+def infonce_loss(image: Tensor, text: Tensor, scale: Tensor) -> Tensor:
+    """Compute the cross-entropy of the local images against the texts of all ranks."""
+    return cross_entropy(scale * image @ _gather_with_grad(text).T, _own_labels(image))
+
+
+def clip_loss(image: Tensor, text: Tensor, scale: Tensor) -> Tensor:
+    """Compute open_clip's loss with ``local_loss=True, gather_with_grad=True``, in one gather."""
+    labels = _own_labels(image)
+    images, texts = _gather_with_grad(torch.cat([image, text], dim=1)).chunk(2, dim=1)
+    image_loss = cross_entropy(scale * image @ texts.T, labels)
+    text_loss = cross_entropy(scale * text @ images.T, labels)
     return (image_loss + text_loss) / 2
+
+
+def clip_loss_with_shared_logits(image: Tensor, text: Tensor, scale: Tensor) -> Tensor:
+    """Compute :func:`clip_loss` with half of the matrix multiplications, but a second gather.
+
+    The logits of a text are a column of the images' logits, of which each rank has some rows.
+    """
+    labels = _own_labels(image)
+    logits = (scale * image @ _gather_with_grad(text).T).float()
+    lse_by_rank = _gather_with_grad(logits.logsumexp(0, keepdim=True))
+    positives = logits.diagonal(dist.get_rank() * len(image))
+    text_loss = (lse_by_rank[:, labels].logsumexp(0) - positives).mean()
+    return (cross_entropy(logits, labels) + text_loss) / 2
 
 
 def siglip_loss(image: Tensor, text: Tensor, scale: Tensor, bias: Tensor) -> Tensor:
     """Compute the sigmoid loss of the local images against the texts of all ranks."""
     logits = scale * image @ _gather_with_grad(text).T + bias
-    signs = torch.full_like(logits, -1)
-    signs.diagonal(dist.get_rank() * len(image)).fill_(1)
-    return -logsigmoid(signs * logits).sum() / len(image)
+    logits.diagonal(dist.get_rank() * len(image)).neg_()
+    total: Tensor = softplus(logits).sum()
+    return total / len(image)

@@ -288,6 +288,8 @@ def _describe_steps() -> str:
         setup += (
             " glibc is set to return freed tensors to the system, which slows all rows somewhat."
             f" The ranks are single-threaded, and share {os.cpu_count()} cores."
+            " A single process uses only one core, so **the ranks are faster because they have"
+            " more cores.** The CPU time is that of one rank."
         )
         baseline += " Ulysses attention cannot divide this model's 9 heads evenly between 2 ranks."
     return f"{setup}\n\n{baseline}"
@@ -359,7 +361,8 @@ def _attention_section() -> str:
     table = format_table(["sequence", "time", host_time_label()], rows)
     return (
         "Ring attention skips the blocks between packed documents. This is its forward and backward"
-        f" pass on 2 ranks, for {seq_len:,} tokens and {heads} heads:\n\n{table}"
+        f" pass on 2 ranks, for {seq_len:,} tokens and {heads} heads. All rows are ours, and"
+        f" shorter documents need less arithmetic:\n\n{table}"
     )
 
 

@@ -92,6 +92,8 @@ def _describe(sizes: Sizes) -> str:
     return (
         f"{start} a {sizes.side} x {sizes.side} image in float32. The ranks are single-threaded,"
         f" use DDP, and share {os.cpu_count()} cores."
+        " A single process uses only one core, so **the ranks are faster because they have"
+        " more cores.**"
     )
 
 

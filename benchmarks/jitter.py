@@ -17,6 +17,7 @@ from collectives import Exchange, Ring
 
 from .exchange import BASELINE, OVER_GLOO, REPEAT, SIZES, format_results, make_group
 from .harness import Times, check_agreement, run_ranks
+from .messages import post, wait_for
 
 RANKS = 4
 ROUNDS = 5
@@ -40,33 +41,60 @@ def shift_by_hand(x: Tensor) -> Wait:
     """Start sending to the right, and return a function that waits for the left neighbor's."""
     rank = dist.get_rank()
     received = torch.empty_like(x)
-    send = dist.P2POp(dist.isend, x, (rank + 1) % RANKS)
-    receive = dist.P2POp(dist.irecv, received, (rank - 1) % RANKS)
-    handles = dist.batch_isend_irecv([send, receive])
+    works = post(sends={(rank + 1) % RANKS: x}, receives={(rank - 1) % RANKS: received})
 
     def wait() -> Tensor:
-        for handle in handles:
-            handle.wait()
+        wait_for(works)
         return received
 
     return wait
 
 
+class AllToAll:
+    """An all-to-all that runs in the background, first for a tensor and then for its gradient."""
+
+    def start(self, x: Tensor) -> None:
+        """Start sending a part to each rank."""
+        x = x.contiguous()
+        self._received = torch.empty_like(x)
+        self._work = dist.all_to_all_single(self._received, x, async_op=True)
+
+    def wait(self) -> Tensor:
+        """Return the parts from all ranks."""
+        self._work.wait()
+        return self._received
+
+
+class Depart(torch.autograd.Function):
+    """The start of an all-to-all, and the end of its backward pass."""
+
+    @staticmethod
+    def forward(ctx: Any, x: Tensor, transfer: AllToAll) -> Tensor:
+        """Start the transfer, and return an empty tensor that leads autograd here."""
+        ctx.transfer = transfer
+        transfer.start(x)
+        return x.new_empty(0)
+
+    @staticmethod
+    def backward(ctx: Any, _link: Tensor) -> tuple[Tensor, None]:
+        """Wait for the gradient."""
+        return ctx.transfer.wait(), None
+
+
 class Arrive(torch.autograd.Function):
-    """The end of an all-to-all of ``x``. Its backward blocks, as in ``torch.distributed.nn``."""
+    """The end of an all-to-all, and the start of its backward pass."""
 
     @staticmethod
-    def forward(_ctx: Any, _x: Tensor, wait: Wait) -> Tensor:
+    def forward(ctx: Any, _link: Tensor, transfer: AllToAll) -> Tensor:
         """Wait for the result."""
-        return wait()
+        ctx.transfer = transfer
+        return transfer.wait()
 
     @staticmethod
-    def backward(_ctx: Any, gradient: Tensor) -> tuple[Tensor, None]:
-        """Return the gradients to their senders."""
-        gradient = gradient.contiguous()
-        returned = torch.empty_like(gradient)
-        dist.all_to_all_single(returned, gradient)
-        return returned, None
+    def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor, None]:
+        """Start returning the gradients to their senders."""
+        ctx.transfer.start(gradient)
+        return gradient.new_empty(0), None
 
 
 class Compute(torch.autograd.Function):
@@ -86,20 +114,15 @@ class Compute(torch.autograd.Function):
         return gradient / 2, None
 
 
-arrive: Callable[[Tensor, Wait], Tensor] = Arrive.apply
+depart: Callable[[Tensor, AllToAll], Tensor] = Depart.apply
+arrive: Callable[[Tensor, AllToAll], Tensor] = Arrive.apply
 compute: Callable[[Tensor, Work], Tensor] = Compute.apply
 
 
 def all_to_all_by_hand(x: Tensor) -> Wait:
     """Start an all-to-all, and return a function that waits for its differentiable result."""
-    received = torch.empty_like(x)
-    handle = dist.all_to_all_single(received, x.detach(), async_op=True)
-
-    def wait() -> Tensor:
-        handle.wait()
-        return received
-
-    return partial(arrive, x, wait)
+    transfer = AllToAll()
+    return partial(arrive, depart(x, transfer), transfer)
 
 
 @torch.no_grad()
@@ -124,7 +147,7 @@ def rings(exchange: Exchange, x: Tensor, work: Work) -> Tensor:
 
 @torch.no_grad()
 def rings_by_hand(x: Tensor, work: Work) -> Tensor:
-    """Do the same as :func:`rings` with ``batch_isend_irecv``."""
+    """Do the same as :func:`rings` in plain torch."""
     for _ in range(SLEEPS // RANKS):
         for _ in range(RANKS - 1):
             wait = shift_by_hand(x)
@@ -190,7 +213,8 @@ def report() -> str:
     table = format_results(run_ranks(RANKS, measure_jobs)[0])
     return (
         f"Each of {RANKS} ranks sleeps {SLEEPS} times for {1000 * SECONDS:g} ms ±{JITTER:.0%} while"
-        " its transfers run, with the same seeds in all columns. The baseline calls"
-        " `batch_isend_irecv` or `all_to_all_single(async_op=True)`, and its backward pass blocks."
+        " its transfers run, with the same seeds in all columns. The baseline posts its"
+        " messages directly on gloo, with the receive first, or calls"
+        " `all_to_all_single(async_op=True)`. Its transfers overlap with the work in both passes."
         f' Our `all_to_all` has `shapes="same"`.\n\n{table}'
     )

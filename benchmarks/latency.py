@@ -9,7 +9,8 @@ from __future__ import annotations
 import json
 import os
 import time
-from collections.abc import Callable, Iterator
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -23,13 +24,15 @@ from collectives import Exchange, Ring
 from collectives.nn import ring_attention
 from tests.support.hosts import Cluster, missing_requirement
 
-from .harness import NotMeasuredError, format_table
+from .harness import NotMeasuredError, equalize_conditions, format_table
+from .messages import all_gather, post, wait_for
 
 HOSTS = 4
 DELAY = 0.025  # One way, in seconds.
-ROUNDS = 12
+ROUNDS = 6
 COMPUTE = 6 * DELAY  # Sleeping stands for computing, and is subtracted.
 BURST = 10
+CLOCK_TAG = 1  # The agreement on a start must not meet a receive that was posted in advance.
 SIZES = {"4 B": 1, "64 KiB": 1 << 14, "1 MiB": 1 << 18, "4 MiB": 1 << 20}
 # These keep the growth of TCP's windows out of the count.
 TCP_SETTINGS = (
@@ -49,44 +52,61 @@ class Row(NamedTuple):
     compute: float = 0.0
 
 
-def post(to_right: Tensor, to_left: Tensor | None = None) -> Callable[[], list[Tensor]]:
-    """Post a hand-written exchange, and return a function that waits for its results."""
-    rank = dist.get_rank()
-    operations = []
-    results = []
-    for x, offset in ((to_right, 1), (to_left, -1)):
-        if x is not None:
-            results.append(torch.empty_like(x))
-            operations.append(dist.P2POp(dist.isend, x.contiguous(), (rank + offset) % HOSTS))
-            operations.append(dist.P2POp(dist.irecv, results[-1], (rank - offset) % HOSTS))
-    works = dist.batch_isend_irecv(operations)
+class Plain:
+    """Hand-written operations, whose receives can be posted before the call that needs them."""
 
-    def wait() -> list[Tensor]:
-        for work in works:
-            work.wait()
-        return results
+    def __init__(self) -> None:
+        self._used: list[dict[int, Tensor]] = []
+        self._posted: deque[tuple[dict[int, Tensor], list[dist.Work]]] = deque()
 
-    return wait
+    def post_receives_again(self) -> None:
+        """Post all receives of the last operation in advance, for a repetition of it."""
+        for receives in self._used:
+            self._posted.append((receives, post(sends={}, receives=receives)))
+        self._used.clear()
 
+    def start(self, by_offset: Mapping[int, Tensor]) -> Callable[[], list[Tensor]]:
+        """Shift each tensor by its offset, and return a function that waits for the results."""
+        rank = dist.get_rank()
+        if self._posted:
+            receives, works = self._posted.popleft()
+        else:
+            receives = {(rank - n) % HOSTS: x.new_empty(x.shape) for n, x in by_offset.items()}
+            works = post(sends={}, receives=receives)
+            self._used.append(receives)
+        sends = {(rank + n) % HOSTS: x.contiguous() for n, x in by_offset.items()}
+        works += post(sends=sends, receives={})
 
-def plain_exchange(x: Tensor) -> list[Tensor]:
-    """Send ``x`` to both neighbors with ``batch_isend_irecv``."""
-    return post(x, x)()
+        def wait() -> list[Tensor]:
+            wait_for(works)
+            return [x.detach() for x in receives.values()]
+
+        return wait
+
+    def exchange(self, x: Tensor) -> list[Tensor]:
+        """Send ``x`` to both neighbors."""
+        return self.start({1: x, -1: x})()
+
+    def all_reduce(self, x: Tensor) -> Tensor:
+        """Send ``x`` to all ranks and add up, which takes fewer trips than ``dist.all_reduce``."""
+        wait = self.start(dict.fromkeys(range(1, HOSTS), x))
+        return sum(wait(), start=x)
 
 
 class HandWritten(torch.autograd.Function):
     """The differentiable exchange that open_clip and others write by hand."""
 
     @staticmethod
-    def forward(_ctx: Any, x: Tensor) -> tuple[Tensor, ...]:
+    def forward(ctx: Any, plain: Plain, x: Tensor) -> tuple[Tensor, ...]:
         """Exchange with both neighbors."""
-        return tuple(plain_exchange(x))
+        ctx.plain = plain
+        return tuple(plain.exchange(x))
 
     @staticmethod
-    def backward(_ctx: Any, from_left: Tensor, from_right: Tensor) -> Tensor:
+    def backward(ctx: Any, from_left: Tensor, from_right: Tensor) -> tuple[None, Tensor]:
         """Return the gradients to their senders."""
-        first, second = post(from_right, from_left)()
-        return first + second
+        first, second = ctx.plain.start({1: from_right, -1: from_left})()
+        return None, first + second
 
 
 def backward_through(function: Callable[[Tensor], Any], x: Tensor) -> None:
@@ -114,19 +134,19 @@ def attend(x: Tensor, exchange: Exchange, shapes: Any) -> None:
     torch.autograd.backward(output.sum())
 
 
-def attention_messages(block: Tensor) -> None:
+def attention_messages(plain: Plain, block: Tensor) -> None:
     """Send only the messages of a hand-written ring attention, forward and backward."""
     for _ in range(HOSTS - 1):
-        post(block)()
+        plain.start({1: block})()
     for hop in range(HOSTS):
-        waits = [post(block)]  # The gradients.
+        waits = [plain.start({1: block})]  # The gradients.
         if hop < HOSTS - 1:
-            waits.append(post(block))  # The next block.
+            waits.append(plain.start({1: block}))  # The next block.
         for wait in waits:
             wait()
 
 
-def list_rows(exchange: Exchange) -> Iterator[Row]:
+def list_rows(exchange: Exchange, plain: Plain) -> Iterator[Row]:
     """Yield the rows of the table."""
 
     def both_ways(x: Tensor) -> object:
@@ -134,12 +154,12 @@ def list_rows(exchange: Exchange) -> Iterator[Row]:
 
     for size, length in SIZES.items():
         x = torch.ones(length)
-        yield Row(f"`exchange`, {size}", partial(both_ways, x), partial(plain_exchange, x))
+        yield Row(f"`exchange`, {size}", partial(both_ways, x), partial(plain.exchange, x))
     small = torch.ones(1)
     yield Row(
         f"{BURST} exchanges in a row, 4 B",
         partial(repeat, partial(both_ways, small)),
-        partial(repeat, partial(plain_exchange, small)),
+        partial(repeat, partial(plain.exchange, small)),
     )
     for size in ("4 B", "1 MiB"):
         x = torch.ones(SIZES[size])
@@ -147,17 +167,17 @@ def list_rows(exchange: Exchange) -> Iterator[Row]:
         yield Row(
             f"`exchange` and its backward, {size}",
             partial(backward_through, both_ways, leaf),
-            partial(backward_through, HandWritten.apply, leaf),
+            partial(backward_through, partial(HandWritten.apply, plain), leaf),
         )
         yield Row(
             f"`all_reduce`, {size}",
             partial(exchange.all_reduce, x),
-            partial(dist.all_reduce, torch.zeros_like(x)),
+            partial(plain.all_reduce, x),
         )
         yield Row(
             f"`shift(async_op=True)`, beyond the computation, {size}",
             partial(overlap, partial(async_shift, exchange, x)),
-            partial(overlap, partial(post, x)),
+            partial(overlap, partial(plain.start, {1: x})),
             COMPUTE,
         )
     query = torch.randn(64, 2, 8, 64, requires_grad=True)
@@ -166,7 +186,7 @@ def list_rows(exchange: Exchange) -> Iterator[Row]:
         yield Row(
             f'`ring_attention(shapes="{shapes}")` and its backward, blocks of 512 KiB',
             partial(attend, query, exchange, shapes),
-            partial(attention_messages, block),
+            partial(attention_messages, plain, block),
         )
 
 
@@ -177,26 +197,34 @@ def async_shift(exchange: Exchange, x: Tensor) -> Callable[[], object]:
 
 def measure(function: Callable[[], object]) -> float:
     """Call a function on all ranks at the same instant, and return its seconds on this rank."""
-    start = torch.tensor(time.monotonic() + 2 * HOSTS * DELAY, dtype=torch.float64)
-    dist.broadcast(start, 0)  # The test hosts share one clock.
-    time.sleep(max(0.0, start.item() - time.monotonic()))
+    now = torch.tensor([time.monotonic()], dtype=torch.float64)  # The test hosts share one clock.
+    # The gather ends at most two delays after the last rank has arrived.
+    start = all_gather(now, tag=CLOCK_TAG).max().item() + 4 * DELAY
+    time.sleep(max(0.0, start - time.monotonic()))
     function()
-    seconds = time.monotonic() - start.item()
-    dist.barrier()
-    return seconds
+    return time.monotonic() - start
+
+
+def measure_round(row: Row, plain: Plain) -> list[float]:
+    """Return the seconds of each column on this rank."""
+    seconds = [measure(row.ours), measure(row.plain)]
+    plain.post_receives_again()
+    return [*seconds, measure(row.plain)]
 
 
 def program() -> None:
     """Measure all rows. Rank 0 writes them to a file."""
     os.nice(-5)  # Waiting for a core would count as a delay.
+    equalize_conditions()
+    plain = Plain()
     table = []
     with RawDDPAdapter(device="cpu") as adapter:
         exchange = Exchange(Ring, adapter)
-        for row in list_rows(exchange):
-            times = torch.tensor([[measure(row.ours), measure(row.plain)] for _ in range(ROUNDS)])
+        for row in list_rows(exchange, plain):
+            times = torch.tensor([measure_round(row, plain) for _ in range(ROUNDS)])
             dist.all_reduce(times, dist.ReduceOp.MAX)
-            ours, plain = (times.amin(0) - row.compute) / DELAY
-            table.append([row.name, f"{ours:.1f}", f"{plain:.1f}"])
+            delays = (times.amin(0) - row.compute) / DELAY
+            table.append([row.name, *(f"{count:.1f}" for count in delays)])
         if exchange.rank == 0:
             Path("table.json").write_text(json.dumps(table), encoding="utf-8")
 
@@ -210,4 +238,4 @@ def report() -> str:
             cluster.run(host, "sysctl", *TCP_SETTINGS)
         cluster.ranks(program).check(timeout=1200)
         table = json.loads((cluster.directory / "table.json").read_text(encoding="utf-8"))
-    return format_table(["One-way delays", "ours", "plain torch"], table)
+    return format_table(["One-way delays", "ours", "plain torch", "receives in advance"], table)

@@ -1,10 +1,10 @@
-"""Times the forward and backward passes of the contrastive losses against all-gather losses."""
+"""Times the forward and backward passes of the contrastive losses against hand-written losses."""
 
 from __future__ import annotations
 
 import warnings
 from collections.abc import Callable
-from functools import partial
+from functools import cache, partial
 from typing import cast
 
 import torch
@@ -18,6 +18,7 @@ from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring
 from collectives.nn import ClipLoss, SigLipLoss
 
+from . import by_hand
 from .exchange import Job, format_results, measure
 from .harness import Times, device, dtype, is_tiny, measure_cost, run_ranks
 
@@ -43,17 +44,23 @@ def gathered_siglip(image: Tensor, text: Tensor, scale: Tensor, bias: Tensor) ->
     return -logsigmoid(signs * logits).sum() / len(image)
 
 
-# For each loss: our module, the baseline, and the values of the learnable scale and bias.
-LOSSES: dict[str, tuple[Callable[[Exchange], Loss], Loss, list[float]]] = {
-    "ClipLoss": (ClipLoss, gathered_clip, [10.0]),
-    "ClipLoss(symmetric=False)": (partial(ClipLoss, symmetric=False), gathered_infonce, [10.0]),
-    "SigLipLoss": (SigLipLoss, gathered_siglip, [10.0, -10.0]),
+# For each loss: our module, the baseline, the usual code, and the learnable scale and bias.
+LOSSES: dict[str, tuple[Callable[[Exchange], Loss], Loss, Loss, list[float]]] = {
+    "ClipLoss": (ClipLoss, by_hand.clip_loss_with_shared_logits, gathered_clip, [10.0]),
+    "ClipLoss(symmetric=False)": (
+        partial(ClipLoss, symmetric=False),
+        by_hand.infonce_loss,
+        gathered_infonce,
+        [10.0],
+    ),
+    "SigLipLoss": (SigLipLoss, by_hand.siglip_loss, gathered_siglip, [10.0, -10.0]),
 }
 
 
 def loss_job(name: str, batch_size: int) -> Job:
     """Return a job that computes a loss and its gradients."""
-    ours, baseline, scalars = LOSSES[name]
+    module, baseline, usual, scalars = LOSSES[name]
+    ours = cache(module)  # A model builds its loss only once.
     features = [normalize(torch.randn(batch_size, 512)).to(dtype()) for _ in range(2)]
     inputs = [x.to(device()).requires_grad_() for x in (*features, *map(torch.tensor, scalars))]
 
@@ -62,14 +69,14 @@ def loss_job(name: str, batch_size: int) -> Job:
             return torch.autograd.grad(loss(*inputs), inputs)[:2]
 
     title = f"`{name}`, {batch_size:,} x 512"
-    return Job(title, partial(step, baseline), lambda exchange: step(ours(exchange)))
+    others = {"as in open_clip": partial(step, usual)}
+    return Job(title, partial(step, baseline), lambda exchange: step(ours(exchange)), others)
 
 
 def measure_losses() -> dict[str, Times]:
     """Time every loss on this rank."""
-    warnings.filterwarnings(
-        "ignore", ".*is deprecated", FutureWarning
-    )  # The baseline's all_gather emits this warning.
+    # torch.distributed.nn emits this warning.
+    warnings.filterwarnings("ignore", ".*is deprecated", FutureWarning)
     torch.manual_seed(dist.get_rank())
     sizes = (8,) if is_tiny() else (128, 1024)
     return measure(Ring(2), (loss_job(name, size) for name in LOSSES for size in sizes))

@@ -15,6 +15,7 @@ from collectives import Exchange, Ring
 
 from .exchange import Job, format_results, measure
 from .harness import Times, run_ranks
+from .messages import post, wait_for
 
 STAGES = 4
 MICROBATCHES = 8
@@ -28,13 +29,12 @@ Permute = Callable[[Tensor, list[tuple[int, int]]], Tensor]
 
 
 def permute_by_hand(x: Tensor, pairs: list[tuple[int, int]]) -> Tensor:
-    """Send and receive using ``batch_isend_irecv``, as Megatron does."""
+    """Post both directions at once and wait for them, as Megatron does."""
     rank = dist.get_rank()
     received = torch.empty_like(x)
-    sends = [dist.P2POp(dist.isend, x, to) for source, to in pairs if source == rank]
-    receives = [dist.P2POp(dist.irecv, received, source) for source, to in pairs if to == rank]
-    for work in dist.batch_isend_irecv(sends + receives):
-        work.wait()
+    sends = {dst: x for src, dst in pairs if src == rank}
+    receives = {src: received for src, dst in pairs if dst == rank}
+    wait_for(post(sends=sends, receives=receives))
     return received
 
 
@@ -100,5 +100,5 @@ def report() -> str:
         f" {KIB} KiB. Sleeps of {1000 * FORWARD_SECONDS:g} and {1000 * BACKWARD_SECONDS:g} ms"
         f" ±{JITTER:.0%} stand for the forward and backward passes. Only two adjacent stages call"
         " `exchange.permute`, with both directions in one call. The baseline posts the same"
-        f" messages with `batch_isend_irecv`.\n\n{table}"
+        f" messages directly on gloo, with the receive first.\n\n{table}"
     )

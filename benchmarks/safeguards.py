@@ -19,13 +19,13 @@ from examples.exchange_lightning import Model
 
 from .harness import Times, device, format_ratio, format_table, is_tiny, run_ranks, synchronize
 
-ROUNDS = 60
-EPOCHS = 3
+ROUNDS = 12
+EPOCHS = 2
 VARIANTS = ("without", "without, again", "with")
 
 
 class TimedModel(Model):
-    """Records when each epoch starts."""
+    """Records when each epoch starts, and when the last epoch ends."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -35,6 +35,10 @@ class TimedModel(Model):
         """Record the time at which the device has finished the previous epoch."""
         synchronize()
         self.starts.append(time.perf_counter())
+
+    def on_train_end(self) -> None:
+        """Record the time at which a further epoch would start."""
+        self.on_train_epoch_start()
 
 
 def seconds_per_step(*, safeguards: bool) -> float:
