@@ -217,7 +217,7 @@ def _measure_step(job: Job) -> Cost:
 
 def measure(job: Job) -> Cost:
     """Run a job in new processes, whose allocators hold nothing from other jobs."""
-    return worst(run_ranks(job.ranks, _measure_step, job))
+    return worst(run_ranks(job.ranks, _measure_step, job, equalize=False))
 
 
 def _timed_jobs() -> list[Job]:
@@ -349,7 +349,7 @@ def _measure_attention() -> dict[str, Cost]:
 
 
 def _attention_section() -> str:
-    by_rank = run_ranks(2, _measure_attention)
+    by_rank = run_ranks(2, _measure_attention, equalize=False)
     costs = {}
     for label in by_rank[0]:
         costs[label] = worst([rank[label] for rank in by_rank])

@@ -1,13 +1,12 @@
 """The fastest plain torch.distributed code that we know: direct messages, without any checks.
 
-``by_hand.py`` has the usual code. This module has the tricks that the library uses too. Receives
-are posted before sends, small tensors for one peer share a message, and a collective on two ranks
-is one message in each direction. All functions use the default process group.
+These baselines use the same tricks as the library. Small tensors for one peer share a message, and
+a collective on two ranks is one message in each direction.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
 from typing import Protocol
 
@@ -16,31 +15,11 @@ import torch.distributed as dist
 from torch import Tensor
 
 from .by_hand import Pair
+from .messages import post, wait_for
 
 Map = Callable[[Tensor], Tensor]
-Messages = Sequence[tuple[Tensor, int]]  # Contiguous tensors, each with its peer.
 
 _MAX_PACKED_BYTES = 2**18  # For larger tensors, a copy costs more than a second message.
-
-
-def start(sends: Messages, receives: Messages) -> list[dist.Work]:
-    """Post the messages, and return their handles."""
-    first_tensor, _ = (sends or receives)[0]
-    if first_tensor.is_cuda:  # Outside of a batch, NCCL would deadlock.
-        operations = [dist.P2POp(dist.irecv, x, peer) for x, peer in receives]
-        operations += [dist.P2POp(dist.isend, x, peer) for x, peer in sends]
-        return dist.batch_isend_irecv(operations)
-    group = dist.group.WORLD  # Its methods skip the checks of dist.irecv and dist.isend.
-    assert group is not None
-    works = [group.recv([x], peer, 0) for x, peer in receives]
-    works += [group.send([x], peer, 0) for x, peer in sends]
-    return works
-
-
-def wait(works: Sequence[dist.Work]) -> None:
-    """Wait for the messages."""
-    for work in works:
-        work.wait()
 
 
 class _Context(Protocol):
@@ -74,7 +53,7 @@ def other_rank() -> int:
 def start_trade(outgoing: Tensor, incoming: Tensor) -> list[dist.Work]:
     """Start to send a tensor to the peer, and to receive the peer's tensor."""
     peer = other_rank()
-    return start([(outgoing.contiguous(), peer)], [(incoming, peer)])
+    return post(sends=[(peer, outgoing.contiguous())], receives=[(peer, incoming)])
 
 
 def swap(to_left: Tensor, to_right: Tensor, out: Tensor | None = None) -> Pair:
@@ -83,11 +62,11 @@ def swap(to_left: Tensor, to_right: Tensor, out: Tensor | None = None) -> Pair:
         out = to_left.new_empty(2, *to_left.shape)
     from_left, from_right = out.unbind()
     if to_left.nbytes <= _MAX_PACKED_BYTES:
-        wait(start_trade(torch.stack([to_right, to_left]), out))
+        wait_for(start_trade(torch.stack([to_right, to_left]), out))
     else:
         peer = other_rank()
-        sends = [(to_right.contiguous(), peer), (to_left.contiguous(), peer)]
-        wait(start(sends, [(from_left, peer), (from_right, peer)]))
+        sends = [(peer, to_right.contiguous()), (peer, to_left.contiguous())]
+        wait_for(post(sends=sends, receives=[(peer, from_left), (peer, from_right)]))
     return from_left, from_right
 
 
@@ -116,13 +95,13 @@ def _trade_and_concatenate(kept: Tensor, sent: Tensor) -> Tensor:
     own, other = _own_and_other_half(result)
     works = start_trade(sent, other)
     own.copy_(kept)
-    wait(works)
+    wait_for(works)
     return result
 
 
 def _trade_and_add(kept: Tensor, sent: Tensor) -> Tensor:
     result = kept.new_empty(kept.shape)
-    wait(start_trade(sent, result))
+    wait_for(start_trade(sent, result))
     return result.add_(kept)
 
 

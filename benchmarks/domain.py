@@ -102,7 +102,7 @@ def report(world_sizes: Sequence[int] | None = None) -> str:
     sizes = _sizes()
     costs = {}
     for world_size in filter(fits, world_sizes or sizes.world_sizes):
-        costs[world_size] = worst(run_ranks(world_size, _measure))
+        costs[world_size] = worst(run_ranks(world_size, _measure, equalize=False))
 
     rows = []
     for world_size, cost in costs.items():

@@ -14,6 +14,7 @@ from collectives import Exchange, Mesh
 from . import direct
 from .exchange import Job, format_results, measure
 from .harness import Times, device, is_tiny, run_ranks
+from .messages import post, wait_for
 
 MESH = Mesh((2, 2), axes=("y", "x"))
 DIMS = {-2: "y", -1: "x"}
@@ -35,10 +36,10 @@ def swap_edges(x: Tensor, dim: int, rows: Sequence[int], peers: Peers) -> list[T
         if peer is not None:
             edge = x.select(dim, row).contiguous()
             received = torch.empty_like(edge)
-            sends.append((edge, peer))
-            receives.append((received, peer))
+            sends.append((peer, edge))
+            receives.append((peer, received))
         results.append(received)
-    direct.wait(direct.start(sends, receives))
+    wait_for(post(sends=sends, receives=receives))
     return results
 
 

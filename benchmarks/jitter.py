@@ -41,7 +41,7 @@ def shift_by_hand(x: Tensor) -> Wait:
     """Start sending to the right, and return a function that waits for the left neighbor's."""
     rank = dist.get_rank()
     received = torch.empty_like(x)
-    works = post(sends={(rank + 1) % RANKS: x}, receives={(rank - 1) % RANKS: received})
+    works = post(sends=[((rank + 1) % RANKS, x)], receives=[((rank - 1) % RANKS, received)])
 
     def wait() -> Tensor:
         wait_for(works)

@@ -62,7 +62,7 @@ class Plain:
     def post_receives_again(self) -> None:
         """Post all receives of the last operation in advance, for a repetition of it."""
         for receives in self._used:
-            self._posted.append((receives, post(sends={}, receives=receives)))
+            self._posted.append((receives, post(receives=receives.items())))
         self._used.clear()
 
     def start(self, by_offset: Mapping[int, Tensor]) -> Callable[[], list[Tensor]]:
@@ -72,10 +72,10 @@ class Plain:
             receives, works = self._posted.popleft()
         else:
             receives = {(rank - n) % HOSTS: x.new_empty(x.shape) for n, x in by_offset.items()}
-            works = post(sends={}, receives=receives)
+            works = post(receives=receives.items())
             self._used.append(receives)
         sends = {(rank + n) % HOSTS: x.contiguous() for n, x in by_offset.items()}
-        works += post(sends=sends, receives={})
+        works += post(sends=sends.items())
 
         def wait() -> list[Tensor]:
             wait_for(works)

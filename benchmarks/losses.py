@@ -103,7 +103,7 @@ def report() -> str:
     """Run the jobs on two ranks, and return the table of times and the memory of a large batch."""
     table = format_results(run_ranks(2, measure_losses)[0])
     global_batch_size = 32 if is_tiny() else 32768
-    memory = max(run_ranks(2, measure_memory, global_batch_size))
+    memory = max(run_ranks(2, measure_memory, global_batch_size, equalize=False))
     return (
         f"{table}\n\nWith a global batch of {global_batch_size:,} x 512 on two ranks, both passes"
         f" of `ClipLoss` add {memory:,.0f} MiB to the peak memory of a rank."

@@ -1,24 +1,28 @@
-"""Direct messages over gloo, for the baselines. On few ranks, they beat gloo's collectives."""
+"""Direct messages for the baselines. On few ranks, they beat gloo's collectives."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Sequence
 
 import torch.distributed as dist
 from torch import Tensor
 
+Messages = Collection[tuple[int, Tensor]]  # Pairs of a peer and a contiguous tensor.
 
-def post(
-    *, sends: Mapping[int, Tensor], receives: Mapping[int, Tensor], tag: int = 0
-) -> list[dist.Work]:
-    """Post messages, which are given by the rank of the peer.
+
+def post(*, sends: Messages = (), receives: Messages = (), tag: int = 0) -> list[dist.Work]:
+    """Post messages on the default group, and return their handles.
 
     The receives come first, because gloo sends a message only after its receiver has asked for it.
     """
-    group = dist.group.WORLD
+    if any(x.is_cuda for _, x in sends):  # Outside of a batch, NCCL would deadlock.
+        operations = [dist.P2POp(dist.irecv, x, src) for src, x in receives]
+        operations += [dist.P2POp(dist.isend, x, dst) for dst, x in sends]
+        return dist.batch_isend_irecv(operations)
+    group = dist.group.WORLD  # Its methods skip the checks of dist.irecv and dist.isend.
     assert group is not None
-    works = [group.recv([x], src, tag) for src, x in receives.items()]
-    return works + [group.send([x], dst, tag) for dst, x in sends.items()]
+    works = [group.recv([x], src, tag) for src, x in receives]
+    return works + [group.send([x], dst, tag) for dst, x in sends]
 
 
 def wait_for(works: Iterable[dist.Work]) -> None:
@@ -38,8 +42,8 @@ def all_gather(x: Tensor, lengths: Sequence[int] | None = None, tag: int = 0) ->
     lengths = lengths or [len(x)] * dist.get_world_size()
     result = x.new_empty(sum(lengths), *x.shape[1:])
     parts = result.split_with_sizes(lengths)
-    receives = {peer: parts[peer] for peer in peers()}
-    works = post(sends=dict.fromkeys(receives, x), receives=receives, tag=tag)
+    receives = [(peer, parts[peer]) for peer in peers()]
+    works = post(sends=[(peer, x) for peer, _ in receives], receives=receives, tag=tag)
     parts[dist.get_rank()].copy_(x)
     wait_for(works)
     return result
@@ -49,8 +53,8 @@ def reduce_scatter(x: Tensor) -> Tensor:
     """Return this rank's rows of the sum over all ranks."""
     parts = x.chunk(dist.get_world_size())
     total = parts[dist.get_rank()]
-    receives = {peer: total.new_empty(total.shape) for peer in peers()}
-    wait_for(post(sends={peer: parts[peer] for peer in receives}, receives=receives))
-    for received in receives.values():
+    receives = [(peer, total.new_empty(total.shape)) for peer in peers()]
+    wait_for(post(sends=[(peer, parts[peer]) for peer, _ in receives], receives=receives))
+    for _, received in receives:
         total = received.add_(total)
     return total

@@ -32,8 +32,8 @@ def permute_by_hand(x: Tensor, pairs: list[tuple[int, int]]) -> Tensor:
     """Post both directions at once and wait for them, as Megatron does."""
     rank = dist.get_rank()
     received = torch.empty_like(x)
-    sends = {dst: x for src, dst in pairs if src == rank}
-    receives = {src: received for src, dst in pairs if dst == rank}
+    sends = [(dst, x) for src, dst in pairs if src == rank]
+    receives = [(src, received) for src, dst in pairs if dst == rank]
     wait_for(post(sends=sends, receives=receives))
     return received
 
