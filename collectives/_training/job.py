@@ -117,7 +117,7 @@ class Job:
     def abort(self, exception: BaseException) -> None:
         """Tell the other ranks of every process group that ``exception`` is ending this process.
 
-        Their exchanges raise ``PeerLost``. After ``sys.exit(0)``, only those that wait for this
+        Their exchanges raise ``PeerLost``. After a ``SystemExit``, only those that wait for this
         rank do. This process cannot exchange afterward. The group is not destroyed, because that
         could block while other ranks are still in a collective.
         """

@@ -43,7 +43,7 @@ SHARED_NAMES = {"all_gather", "all_reduce", "all_to_all", "reduce_scatter"}
 MODULES_WITHOUT_BARE_NAMES = ("collectives.compat.", "collectives.functional.")
 # This page quotes other libraries, which also have a ClipLoss or an all_gather.
 PAGES_WITHOUT_BARE_NAMES = {"alternatives"}
-# On these pages, a call such as gather(tree, destination) is always ours.
+# On these pages, a call such as gather(tree, dst) is always ours.
 PAGES_OF_OPERATIONS = {"operations", "reference/operations"}
 
 

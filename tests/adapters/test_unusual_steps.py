@@ -234,7 +234,7 @@ def test_rank_that_exits_delivers_its_last_sum(rank: int, world_size: int) -> No
         pending = self.exchange.all_reduce(torch.ones(1_000_000), async_op=True)
         if rank == 0:
             assert pending.wait().eq(world_size).all()
-        sys.exit(0)
+        sys.exit(3)  # A scheduler may requeue a job that has a certain code.
 
     with pytest.raises(SystemExit):
         make_trainer().fit(make_model(on_train_batch_end=on_train_batch_end), loader(rank))

@@ -81,6 +81,9 @@ class TreeSpec(NamedTuple):
     children: tuple[tuple[int, TreeSpec], ...] = ()
 
 
+_TENSOR_SPEC = TreeSpec("", num_tensors=1)
+
+
 class FlatTree(NamedTuple):
     """The leaves of a pytree and its structure."""
 
@@ -304,7 +307,7 @@ def _flatten_into(
     """Append the leaves of a pytree to ``tensors`` and ``values``, and return its spec."""
     if isinstance(tree, Tensor):
         tensors.append(tree)
-        return TreeSpec("", num_tensors=1)
+        return _TENSOR_SPEC
     if tree is None:
         return TreeSpec("None")
     if is_value(tree):

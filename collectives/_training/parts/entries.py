@@ -316,9 +316,8 @@ class Catalog:
 
 RENAME = (
     "resume on as many ranks as saved this checkpoint, or take the parts from"
-    " read_checkpoint(path). To get one whole model, give each"
-    " part a name of its own or pass dims= to rank_local, resume on the original number of"
-    " ranks, and save again"
+    " read_checkpoint(path). To get one whole model, give each part a name of its own or pass"
+    " dims= to rank_local, resume on the original number of ranks, and save again"
 )
 
 
