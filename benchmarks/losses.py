@@ -18,9 +18,9 @@ from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring
 from collectives.nn import ClipLoss, SigLipLoss
 
-from . import by_hand
+from . import by_hand, fused
 from .exchange import Job, format_results, measure
-from .harness import Times, device, dtype, is_tiny, measure_cost, run_ranks
+from .harness import Times, device, dtype, is_tiny, measure_cost, on_gpus, run_ranks
 
 Loss = Callable[..., Tensor]
 
@@ -60,6 +60,8 @@ LOSSES: dict[str, tuple[Callable[[Exchange], Loss], Loss, Loss, list[float]]] = 
 def loss_job(name: str, batch_size: int) -> Job:
     """Return a job that computes a loss and its gradients."""
     module, baseline, usual, scalars = LOSSES[name]
+    if name == "ClipLoss" and not on_gpus():
+        baseline = fused.clip_loss
     ours = cache(module)  # A model builds its loss only once.
     features = [normalize(torch.randn(batch_size, 512)).to(dtype()) for _ in range(2)]
     inputs = [x.to(device()).requires_grad_() for x in (*features, *map(torch.tensor, scalars))]

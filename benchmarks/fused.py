@@ -1,0 +1,57 @@
+"""The CLIP loss for CPUs, with hand-written gradients."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from .by_hand import FunctionContext
+from .messages import all_gather, peers, post, wait_for
+
+
+def _gradients(ctx: FunctionContext, factor: Tensor) -> tuple[Tensor, ...]:
+    """Return the gradients of image, text and scale. Those for the peers travel meanwhile."""
+    slopes, image, texts, scale = ctx.saved_tensors
+    scaled = image * (scale * factor)
+    blocks = slopes.T.chunk(dist.get_world_size())
+    receives = [(peer, torch.empty_like(image)) for peer in peers()]
+    works = post(receives=receives)
+    works += post(sends=[(peer, blocks[peer] @ scaled) for peer in peers()])
+    grad_text = blocks[dist.get_rank()] @ scaled
+    grad_image = slopes @ texts
+    grad_scale = grad_image.flatten().dot(image.flatten()) * factor
+    grad_image.mul_(scale * factor)
+    wait_for(works)
+    for _, part in receives:
+        grad_text.add_(part)
+    return grad_image, grad_text, grad_scale
+
+
+class _Clip(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx: FunctionContext, image: Tensor, text: Tensor, scale: Tensor) -> Tensor:
+        count = len(image)
+        first = dist.get_rank() * count
+        texts = all_gather(text)
+        logits = scale * image @ texts.T
+        positives = logits.diagonal(first).clone()
+        slopes = logits.softmax(1)
+        row_lse = logits.amax(1) - slopes.amax(1).log()
+        peaks = logits.amax(0, keepdim=True)
+        weights = logits.sub_(peaks).exp_()
+        column_lse = all_gather(weights.sum(0).log() + peaks).logsumexp(0)
+        slopes.addcmul_(weights, (peaks - column_lse).exp())
+        slopes.diagonal(first).sub_(2)
+        ctx.save_for_backward(slopes, image, texts, scale)
+        return ((row_lse + column_lse[first : first + count]) / 2 - positives).mean()
+
+    @staticmethod
+    def backward(ctx: FunctionContext, grad: Tensor) -> tuple[Tensor, ...]:
+        # This assumes that all ranks give their losses the same weight, as under DDP.
+        return _gradients(ctx, grad / (2 * len(ctx.saved_tensors[0])))
+
+
+clip_loss: Callable[..., Tensor] = _Clip.apply
