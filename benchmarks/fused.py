@@ -38,8 +38,10 @@ class _Clip(torch.autograd.Function):
         texts = all_gather(text)
         logits = scale * image @ texts.T
         positives = logits.diagonal(first).clone()
+        # The slopes become the derivatives of both cross-entropies with respect to the logits.
         slopes = logits.softmax(1)
         row_lse = logits.amax(1) - slopes.amax(1).log()
+        # The logits of a text are a column, of which each rank has some rows.
         peaks = logits.amax(0, keepdim=True)
         weights = logits.sub_(peaks).exp_()
         column_lse = all_gather(weights.sum(0).log() + peaks).logsumexp(0)
