@@ -2,25 +2,31 @@
 
 Each program first selects some features, and then uses those often. Two features then meet more
 often than if every statement chose from all of them (Groce et al. 2012, "Swarm testing").
+
+A cache shows its faults only if a call resembles an earlier call. Half of the programs therefore
+repeat their calls with one thing changed.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from itertools import count
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
+import torch
 from hypothesis import strategies as st
 
 from .choices import Choices
 from .grid import Grid
-from .local import ALWAYS_TRAINED, FINITE, KEPT, LEAVES, POISONS, Expression
-from .operations import COMMON_KINDS, KINDS, Operation, RingPass, SameLoss, Shift
+from .local import ALWAYS_TRAINED, FINITE, KEPT, LAYOUTS, LEAVES, POISONS, Expression
+from .operations import COMMON_KINDS, KINDS, Operation, PointToPoint, RingPass, SameLoss, Shift
 from .program import (
     Call,
     Checkpoint,
     Compute,
     Ending,
+    Form,
     Grad,
     Join,
     Limit,
@@ -33,6 +39,8 @@ from .program import (
 )
 
 T = TypeVar("T")
+
+_FILLS = (0, 7, -2)  # A pytree also holds integers.
 
 
 @st.composite
@@ -55,7 +63,20 @@ def programs(
 
     choose.repeat(prepend_step, 1, features.length, features.length / 2)
     algorithm = choose.one_of(["direct", "direct", "ring", "doubling"])
-    return Program(size, frozen, steps, algorithm, choose.one_of(range(50)), uses_ddp, breaks)
+    schedule = choose.one_of(range(50))
+    rereads = choose.chance(0.6)
+    slow_rank = choose.one_of([None, *features.ranks]) if features.has_async else None
+    return Program(size, frozen, steps, algorithm, schedule, uses_ddp, breaks, rereads, slow_rank)
+
+
+class _Signature(NamedTuple):
+    """All that a cache in the library could know about a call."""
+
+    api: str
+    operation: Operation
+    form: Form
+    no_grad: Ranks
+    is_async: bool
 
 
 class _Features:
@@ -107,6 +128,14 @@ class _Features:
         has_stages = self.ranks_differ and choose.chance(0.6 if self.ignores_results else 0.25)
         self.without_loss = self.early_ranks if has_stages else ()
 
+        self.has_repeats = choose.chance(0.25 if breaks else 0.5)
+        self.signatures: list[_Signature] = []  # Of the calls of all steps.
+        self.has_layouts = choose.chance(0.4)
+        self.changes_results = choose.chance(0.4)
+        # Few programs use float32, because its tolerance would hide a small error.
+        further_dtypes = [[], [], [], [torch.complex128], [torch.complex128], [torch.float32]]
+        self.dtypes = [torch.float64, *choose.one_of(further_dtypes)]
+
     def some_ranks(self) -> Ranks:
         if self.choose.chance(0.3):
             return self.choose.some_of(self.ranks, 0.5) or self.late_ranks
@@ -124,6 +153,24 @@ class _Features:
         if self.ranks_differ and self.choose.chance(0.6):
             return tuple(draw() for _ in self.ranks)
         return (draw(),) * len(self.ranks)
+
+
+def _others(options: Sequence[T], current: T) -> list[T]:
+    return [option for option in options if option != current]
+
+
+def _fitted(form: Form, api: str, operation: Operation) -> Form:
+    """Return the nearest form that the operation takes."""
+    takes_pytree = operation.takes == "pytree" and api == "exchange"
+    if operation.takes == "pair":
+        form = form._replace(detached=(*form.detached, ())[:2])
+    elif not takes_pytree:
+        form = form._replace(detached=form.detached[:1])
+    if not takes_pytree or len(form.detached) == 1:
+        form = form._replace(is_bulky=False)
+    if form.dtype.is_complex and not operation.takes_complex():
+        form = form._replace(dtype=torch.float64)
+    return form
 
 
 class _StepWriter:
@@ -173,7 +220,8 @@ class _StepWriter:
         may_leave = features.joins and not self.owed and not features.has_torch_grad
         logs_loss = may_leave and ending in ("backward", "no backward") and choose.chance(0.25)
         is_marked = choose.chance(0.4) or (ending == "no backward" and not may_leave)
-        return Step(self.body, output, joins, ending, logs_loss, is_marked)
+        accumulates = ending == "backward" and before is not None and choose.chance(0.4)
+        return Step(self.body, output, joins, ending, logs_loss, is_marked, accumulates)
 
     def statements(self, most: int) -> None:
         self.choose.repeat(self.statement, 1, *[self.features.length] * (most - 1))
@@ -183,7 +231,7 @@ class _StepWriter:
         if self.features.checkpoints and self.choose.chance(0.1 if self.enclosing else usual):
             self.checkpoint()
         else:
-            self.call()
+            self.calls()
         if self.features.breaks is not Limit.WAITS:
             self.wait(self.choose.some_of(self.in_flight, 0.4))
 
@@ -272,24 +320,113 @@ class _StepWriter:
         elif api == "functional" and not features.has_grad and choose.chance(0.4):
             kinds = [SameLoss]  # Few programs allow these functions.
         operation = choose.one_of(kinds).draw(choose, self.grid(api))
+        operation.ndim = choose.one_of([2, 2, 2, 2, 2, 1, 1, 4])
+        if isinstance(operation, PointToPoint) and api == "exchange":
+            operation.fill = choose.one_of([0, *_FILLS])
+        return operation
+
+    def allowed(self, api: str, operation: Operation) -> Operation:
+        """Return the operation or, if the program may not call it here, a substitute."""
+        features = self.features
         # In torch, a second derivative does not reach an empty part of a vector that was split.
-        allows_vectors = operation.takes_vectors() and not features.needs_equal_graphs
-        operation.is_flat = allows_vectors and choose.chance(0.25)
+        if not operation.takes_any_ndim() or (operation.ndim == 1 and features.needs_equal_graphs):
+            operation = replace(operation, ndim=2)
         may_only_send = self.is_joined(api) and not features.needs_equal_graphs
         lacks_join = operation.needs_join(api) and not may_only_send
         lacks_reference = features.has_grad and not operation.is_plain_autograd()
         if lacks_reference or (lacks_join and not features.ignores_results):
-            return Shift.draw(choose, operation.grid)
+            return Shift.draw(self.choose, operation.grid)
         return operation
 
-    def call(self) -> None:
+    def layouts(self) -> tuple[str, ...]:
+        return self.features.by_rank(lambda: self.choose.one_of(list(LAYOUTS)))
+
+    def new_signature(self) -> _Signature:
         features, choose = self.features, self.choose
         api = choose.one_of(self.apis)
         operation = self.operation(api)
-        inputs = [self.operand()]
-        takes_pytree = operation.takes == "pytree" and api == "exchange"
-        if operation.takes == "pair" or (takes_pytree and choose.chance(0.4)):
-            inputs.append(self.operand())
+        detached: list[Ranks] = [()]
+        if operation.takes == "pair" or choose.chance(0.4):
+            detached.append(features.ranks if features.has_repeats and choose.chance(0.3) else ())
+        layouts = ("plain",) * len(features.ranks)
+        if features.has_layouts and choose.chance(0.5):
+            layouts = self.layouts()
+        form = Form(tuple(detached), choose.one_of(features.dtypes), layouts, choose.chance(0.3))
+        no_grad = features.ranks if choose.chance(0.05) else ()
+        return _Signature(api, operation, form, no_grad, features.has_async and choose.chance(0.8))
+
+    def varied(self, signature: _Signature) -> _Signature:
+        """Return the signature with one thing changed, or with nothing but the values."""
+        features, choose = self.features, self.choose
+        api, operation, form, no_grad, is_async = signature
+        changes = ["nothing", "argument", "argument", "requires_grad", "layout", "grad mode"]
+        if isinstance(operation, PointToPoint) and api == "exchange":
+            changes += ["fill"] * 2
+        if len(operation.grid.shape) > 1:
+            changes += ["axis"] * 4
+        if len(features.dtypes) > 1:
+            changes += ["dtype", "layout"]
+        if len(form.detached) > 1:
+            changes += ["requires_grad", "structure"]
+        if is_async:
+            changes += ["nothing"] * 2  # Equal calls in flight could share a buffer.
+        if features.has_async:
+            changes.append("async_op")
+
+        change = choose.one_of(changes)
+        if change == "argument":
+            operation = operation.with_other_argument(choose)
+        elif change == "axis":
+            axis = choose.one_of(_others(range(len(operation.grid.shape)), operation.grid.axis))
+            operation = operation.along(choose, axis)
+        elif change == "fill" and isinstance(operation, PointToPoint):
+            operation = replace(operation, fill=choose.one_of(_others(_FILLS, operation.fill)))
+        elif change == "dtype":
+            form = form._replace(dtype=choose.one_of(_others(features.dtypes, form.dtype)))
+        elif change == "layout":
+            form = form._replace(layouts=self.layouts())
+        elif change == "requires_grad":
+            form = form._replace(detached=self.other_constants(form.detached))
+        elif change == "structure":
+            form = form._replace(detached=form.detached[:1])
+        elif change == "grad mode":
+            no_grad = () if no_grad else features.ranks
+        elif change == "async_op":
+            is_async = not is_async
+        return _Signature(api, operation, form, no_grad, is_async)
+
+    def other_constants(self, detached: tuple[Ranks, ...]) -> tuple[Ranks, ...]:
+        """Change which inputs are detached, or on which ranks."""
+        features = self.features
+        if detached != detached[::-1]:
+            return detached[::-1]  # The number of gradients then stays the same.
+        if detached[0]:
+            return ((), *detached[1:])
+        is_partial = features.ranks_differ and self.choose.chance(0.5)
+        return (features.some_ranks() if is_partial else features.ranks, *detached[1:])
+
+    def calls(self) -> None:
+        """Write a call, and perhaps some repetitions."""
+        features, choose = self.features, self.choose
+
+        def repeat_latest() -> None:
+            self.call(self.varied(features.signatures[-1]))
+
+        earlier = [signature for signature in features.signatures if signature.api in self.apis]
+        if features.has_repeats and earlier and choose.chance(0.4):
+            self.call(self.varied(choose.one_of(earlier)))
+        else:
+            self.call(self.new_signature())
+        if features.has_repeats:
+            choose.repeat(repeat_latest, 0.75, 0.35)
+
+    def call(self, signature: _Signature) -> None:
+        features, choose = self.features, self.choose
+        api, operation, form, no_grad, is_async = signature
+        operation = self.allowed(api, operation)
+        form = _fitted(form, api, operation)
+        features.signatures.append(signature._replace(operation=operation, form=form))
+        inputs = tuple(self.operand() for _ in form.detached)
         targets = tuple(next(features.names) for _ in inputs)
 
         # Without a join, any one result leads to the call, but only the last block to all hops.
@@ -300,17 +437,23 @@ class _StepWriter:
             )
         kept = features.by_rank(lambda: choose.one_of(options) if choose.chance(0.4) else "all")
 
-        no_grad = features.ranks if choose.chance(0.05) else ()
         if features.breaks is Limit.NO_GRAD and choose.chance(0.5):
             no_grad = features.some_ranks()
 
-        is_async = features.has_async and operation.has_async and choose.chance(0.8)
+        is_async = is_async and operation.has_async
         waits_later = is_async and choose.chance(0.75)
         async_op = features.ranks if is_async else ()
         if is_async and not waits_later and not operation.is_collective and choose.chance(0.5):
             async_op = features.some_ranks()
 
-        call = Call(targets, api, operation, tuple(inputs), kept, no_grad, async_op, waits_later)
+        # A checkpoint needs the result of a wait again.
+        is_needed_again = operation.saves_results() or (is_async and bool(features.checkpoints))
+        may_change = operation.has_new_results() and not is_needed_again
+        changes = features.changes_results and may_change and choose.chance(0.6)
+
+        call = Call(
+            targets, api, operation, inputs, form, kept, no_grad, async_op, waits_later, changes
+        )
         self.body.append(call)
         if waits_later:
             self.in_flight.append(call)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import warnings
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from itertools import chain, takewhile
 from pathlib import Path
 from unittest.mock import patch
@@ -34,6 +35,7 @@ ZEROS = "A gradient is zero instead of `None`"  # See _may_have_zeros.
 SILENT = (SKIPPED, OTHER_PASS, NOT_RECOMPUTED, ZEROS)
 
 _NO_TRAINED_OUTPUT = "none of output has requires_grad=True"  # From a reentrant checkpoint.
+_LAG_SECONDS = 0.005  # A correct library passes with any lag. A longer lag shows more faults.
 _THRESHOLDS = {"direct": {}, "ring": {"MAX_DIRECT_BYTES": 0}, "doubling": {"MAX_DIRECT_RANKS": 1}}
 
 
@@ -55,7 +57,8 @@ def check_simulated(program: Program) -> str:
         return "exact"
     # Until the first gradient is taken, no limit can explain a difference.
     first_pass = takewhile(lambda x: not isinstance(x, Grad), program.steps[0].body)
-    assert not list(_wrong_results(list(flattened(first_pass)), found, expected))
+    assert not list(_wrong_results(program, list(flattened(first_pass)), found, expected))
+    assert not any(trace.overwritten for trace in found), difference
     if any(Path(w.filename).is_relative_to(collectives.__path__[0]) for w in caught):
         return "warns"
     excuse = _find_excuse(program, [str(warning.message) for warning in caught])
@@ -80,7 +83,7 @@ def check_on_real_rank(programs: Sequence[Program]) -> None:
     for program in programs:
         try:
             with _settings(program) as caught:
-                found = [run_on_rank(RawDDPAdapter(), program)] * program.size
+                found = [run_on_rank(RawDDPAdapter(), program, _LAG_SECONDS)] * program.size
             if host_group is not None:
                 dist.all_gather_object(found, found[0], host_group)
             assert not caught, caught[0].message
@@ -100,48 +103,61 @@ def _settings(program: Program) -> Iterator[list[warnings.WarningMessage]]:
 
 def _differences(program: Program, found: list[Trace], expected: list[Trace]) -> Iterator[str]:
     may_have_zeros = _may_have_zeros(program)
+    tolerance = _tolerance(program)
+    for rank, own in enumerate(found):
+        for name in own.overwritten:
+            yield f"{name} on rank {rank} has changed since it was returned"
     for rank, (own, right) in enumerate(zip(found, expected, strict=True)):
         for name, gradient in right.gradients.items():
             pair = [own.gradients[name], gradient]
             if may_have_zeros and gradient is None and not (pair[0] is None or pair[0].any()):
                 continue
-            if not _is_close(*pair, equal_nan=False):
+            if not _is_close(pair[0], gradient, tolerance, equal_nan=False):
                 yield f"{name} on rank {rank} is\n{pair[0]}\ninstead of\n{gradient}"
-    yield from _wrong_results(program.statements, found, expected)
+    yield from _wrong_results(program, program.statements, found, expected)
     if program.breaks is None:
         yield from _wrong_flags(program, found, expected)
 
 
 def _wrong_results(
-    statements: Sequence[Statement], found: list[Trace], expected: list[Trace]
+    program: Program, statements: Sequence[Statement], found: list[Trace], expected: list[Trace]
 ) -> Iterator[str]:
+    is_close = partial(_is_close, tolerance=_tolerance(program), equal_nan=True)
     waited = {name for x in statements if isinstance(x, Wait) for name in x.orders[0]}
     calls = [x for x in statements if isinstance(x, Call)]
     names = [n for x in calls if not x.waits_later or x.targets[0] in waited for n in x.targets]
     for rank, (own, right) in enumerate(zip(found, expected, strict=True)):
         for name in names:
             results, references = own.results[name], right.results[name]
-            if len(results) != len(references) or not all(map(_is_close, results, references)):
+            if len(results) != len(references) or not all(map(is_close, results, references)):
                 yield f"{name} on rank {rank} receives\n{results}\ninstead of\n{references}"
 
 
-def _is_close(x: Tensor | None, y: Tensor | None, *, equal_nan: bool = True) -> bool:
+def _tolerance(program: Program) -> float:
+    dtypes = {x.form.dtype for x in program.statements if isinstance(x, Call)}
+    return 1e-3 if torch.float32 in dtypes else 1e-12
+
+
+def _is_close(x: Tensor | None, y: Tensor | None, tolerance: float, *, equal_nan: bool) -> bool:
     if x is None or y is None:
         return x is y
-    return x.shape == y.shape and torch.allclose(x, y, rtol=1e-12, atol=1e-12, equal_nan=equal_nan)
+    if (x.shape, x.dtype) != (y.shape, y.dtype):
+        return False
+    return torch.allclose(x, y, rtol=tolerance, atol=tolerance, equal_nan=equal_nan)
 
 
 def _may_have_zeros(program: Program) -> bool:
     """Return whether a gradient may be zero where one process has ``None``."""
     statements = program.statements
     calls = [x for x in statements if isinstance(x, Call)]
+    vectors = [call.operation for call in calls if call.operation.ndim == 1]
     creates_graph = any(isinstance(x, Grad) and x.create_graph for x in statements)
     return (
         any(isinstance(x, Checkpoint) and x.reentrant for x in statements)
         or any(isinstance(call.operation, SameLoss) for call in calls)
         or (creates_graph and any(call.api == "functional" for call in calls))
         # In one process, torch.cat cuts an empty vector off the graph of a second derivative.
-        or (creates_graph and any(x.operation.is_flat and x.operation.is_collective for x in calls))
+        or (creates_graph and any(operation.is_collective for operation in vectors))
     )
 
 

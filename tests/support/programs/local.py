@@ -33,6 +33,17 @@ POISONS: dict[str, Callable[[Tensor], Tensor]] = {
 }
 FUNCTIONS = FINITE | POISONS
 
+# Each layout keeps the values. The last two keep the strides too, and store other numbers.
+LAYOUTS: dict[str, Callable[[Tensor], Tensor]] = {
+    "plain": lambda x: x,
+    "transposed": lambda x: x.transpose(0, -1).contiguous().transpose(0, -1),
+    "with gaps": lambda x: torch.stack([x, x.detach() + 1], -1)[..., 0],
+    "at an offset": lambda x: torch.stack([x.detach() + 1, x])[1],
+    "channels_last": lambda x: x.to(memory_format=torch.channels_last) if x.dim() == 4 else x,
+    "conjugate bit": lambda x: x.conj_physical().conj(),
+    "negative bit": lambda x: torch._neg_view(-x),
+}
+
 # Which results a rank keeps, if one input leads to several, as in a ring pass.
 KEPT = {"all": slice(None), "last": slice(-1, None), "first": slice(1), "none": slice(0)}
 
@@ -71,12 +82,25 @@ def resized(x: Tensor, shape: tuple[int, ...]) -> Tensor:
     return (matrix @ x.flatten()).view(shape)
 
 
+def converted(x: Tensor, dtype: torch.dtype) -> Tensor:
+    """Give a variable the dtype of a call. A complex number differs from its conjugate."""
+    return x * (0.6 + 0.8j) if dtype.is_complex else x.to(dtype)
+
+
+def _as_float64(y: Tensor) -> Tensor:
+    return (y * (0.8 - 0.6j)).real if y.is_complex() else y.double()
+
+
+def change_in_place(y: Tensor) -> Tensor:
+    return y.mul_(-0.5).add_(1)
+
+
 def merge(results: Iterable[Tensor | None], rank: int, device: torch.device) -> Tensor:
     """Make a variable of any number of results. The rank prevents near ties in a maximum."""
     total = _pattern(SHAPE, device, phase=-rank)
     for index, y in enumerate(results):
         if y is not None:
-            total = total + resized(y, SHAPE) / (index + 1)
+            total = total + resized(_as_float64(y), SHAPE) / (index + 1)
     return total.sin()
 
 
@@ -84,10 +108,17 @@ def loss_of(x: Tensor) -> Tensor:
     return x.cos().sum()
 
 
+def scale_gradients(leaves: Iterable[Tensor]) -> None:
+    """Scale in place, as clipping does. Gradients that share memory would be scaled twice."""
+    for leaf in leaves:
+        if leaf.grad is not None:
+            leaf.grad.mul_(0.5)
+
+
 @torch.no_grad()
 def update(leaves: Iterable[Tensor]) -> None:
     """Take a step of SGD in place, which invalidates any graph that a later pass still visits."""
     for leaf in leaves:
         if leaf.grad is not None:
-            leaf.sub_(leaf.grad, alpha=0.1)
+            leaf.sub_(leaf.grad, alpha=0.2)
         leaf.grad = None

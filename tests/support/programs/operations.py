@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar, Literal
 
 import torch
@@ -38,27 +38,46 @@ class Operation(ABC):
     Args:
         grid: The topology and the axis.
         rows: The number of rows of each rank's inputs.
-        is_flat: Whether the inputs are vectors instead of matrices.
+        ndim: Whether the inputs are vectors (1), matrices (2) or batches of images (4).
 
     Attributes:
         apis: Where the operation exists.
         takes: One tensor, a pytree of one or two tensors, or two tensors with different roles.
         has_async: Whether the operation takes ``async_op``.
         is_collective: Whether a result requires grad exactly if it does in one process.
+        variable: The groups of arguments that stay valid if the other arguments change.
     """
 
     grid: Grid
     rows: Sizes
-    is_flat: bool = field(default=False, kw_only=True)
+    ndim: int = field(default=2, kw_only=True)
 
     apis: ClassVar[tuple[str, ...]] = ("exchange", "functional")
     takes: ClassVar[Literal["tensor", "pytree", "pair"]] = "pytree"
     has_async: ClassVar[bool] = False
     is_collective: ClassVar[bool] = False
+    variable: ClassVar[tuple[str, ...]] = ("rows",)
 
     @classmethod
     def draw(cls, choose: Choices, grid: Grid) -> Self:
         return cls(grid, even_rows(choose, grid))
+
+    def with_other_argument(self, choose: Choices) -> Self:
+        """Return this operation with another value for one group of its arguments, if possible."""
+        for _ in range(3):
+            other = vars(self.draw(choose, self.grid))
+            changes = [{name: other[name] for name in group.split()} for group in self.variable]
+            candidates = [replace(self, **change) for change in changes]
+            if different := [candidate for candidate in candidates if candidate != self]:
+                return choose.one_of(different)
+        return self
+
+    def along(self, choose: Choices, axis: int) -> Self:
+        """Return this operation along another axis, with the same arguments if they fit."""
+        grid = self.grid.along(axis)
+        if grid.length == self.grid.length:
+            return replace(self, grid=grid)
+        return self.draw(choose, grid)
 
     @abstractmethod
     def call(self, api: Any, rank: int, tree: Any, **options: Any) -> Any:
@@ -78,10 +97,21 @@ class Operation(ABC):
         return Mesh(self.grid.shape, periodic=self.grid.periodic)
 
     def input_shape(self, rank: int) -> tuple[int, ...]:
-        return (self.rows[rank],) if self.is_flat else (self.rows[rank], COLUMNS)
+        return (self.rows[rank], COLUMNS, 2, 1)[: self.ndim]
 
-    def takes_vectors(self) -> bool:
+    def takes_any_ndim(self) -> bool:
         return self.takes == "pytree"
+
+    def takes_complex(self) -> bool:
+        return True
+
+    def has_new_results(self) -> bool:
+        """Return whether the results belong to the caller alone."""
+        return self.is_plain_autograd()
+
+    def saves_results(self) -> bool:
+        """Return whether the backward pass may need the results, as that of ``amax`` does."""
+        return False
 
     def needs_join(self, api: str) -> bool:
         """Return whether a rank may send something that none of its results leads back to."""
@@ -112,38 +142,51 @@ def any_rows(choose: Choices, grid: Grid) -> Sizes:
     return even_rows(choose, grid)
 
 
-def arriving(xs: Tensors, source: int | None, rank: int) -> Tensor:
-    return torch.zeros_like(xs[rank]) if source is None else xs[source]
+def arriving(xs: Tensors, source: int | None, rank: int, fill: int = 0) -> Tensor:
+    return torch.full_like(xs[rank], fill) if source is None else xs[source]
 
 
 # ---- neighbors -----------------------------------------------------------------------------------
 
 
 @dataclass
-class Shift(Operation):
-    offset: int
+class PointToPoint(Operation):
+    """An operation that returns ``fill`` where there is no sender. Only an Exchange takes it."""
+
+    fill: int = field(default=0, kw_only=True)
 
     has_async = True
+
+    def filling(self) -> dict[str, Any]:
+        return {"fill": self.fill} if self.fill else {}
+
+
+@dataclass
+class Shift(PointToPoint):
+    offset: int
+
+    variable = ("rows", "offset")
 
     @classmethod
     def draw(cls, choose: Choices, grid: Grid) -> Self:
         return cls(grid, any_rows(choose, grid), choose.one_of([1, 1, 1, -1, 2, -2, 0, 6]))
 
     def call(self, api: Any, rank: int, tree: Any, **options: Any) -> Any:
+        options |= self.filling()
         return api.shift(tree, self.offset, shapes=self.shapes, **self.where(api), **options)
 
     def reference(self, xs: Tensors, rank: int) -> Tensors:
-        return [arriving(xs, self.grid.source(rank, self.offset), rank)]
+        return [arriving(xs, self.grid.source(rank, self.offset), rank, self.fill)]
 
 
 @dataclass
-class Permute(Operation):
+class Permute(PointToPoint):
     """With ``is_along_axis``, the pairs are coordinates."""
 
     pairs: Pairs
     is_along_axis: bool
 
-    has_async = True
+    variable = ("rows", "pairs is_along_axis")
 
     @classmethod
     def draw(cls, choose: Choices, grid: Grid) -> Self:
@@ -155,47 +198,45 @@ class Permute(Operation):
     def call(self, api: Any, rank: int, tree: Any, **options: Any) -> Any:
         if self.is_along_axis:
             options |= self.where(api)
-        return api.permute(tree, self.pairs, shapes=self.shapes, **options)
+        return api.permute(tree, self.pairs, shapes=self.shapes, **self.filling(), **options)
 
     def reference(self, xs: Tensors, rank: int) -> Tensors:
         ranks = self.grid.line(self.grid.ranks, rank) if self.is_along_axis else self.grid.ranks
         sources = {ranks[destination]: ranks[source] for source, destination in self.pairs}
-        return [arriving(xs, sources.get(rank), rank)]
+        return [arriving(xs, sources.get(rank), rank, self.fill)]
 
 
-class ExchangeOne(Operation):
+class ExchangeOne(PointToPoint):
     """The same input goes to both neighbors."""
-
-    has_async = True
 
     @classmethod
     def draw(cls, choose: Choices, grid: Grid) -> Self:
         return cls(grid, any_rows(choose, grid))
 
     def call(self, api: Any, rank: int, tree: Any, **options: Any) -> Any:
-        options |= self.where(api)
+        options |= self.where(api) | self.filling()
         return api.exchange(to_left=tree, to_right=tree, shapes=self.shapes, **options)
 
     def unpack(self, returned: Any) -> Sequence[Any]:
         return list(returned)
 
     def reference(self, xs: Tensors, rank: int) -> Tensors:
-        return [arriving(xs, self.grid.source(rank, offset), rank) for offset in (1, -1)]
+        return [arriving(xs, self.grid.source(rank, offset), rank, self.fill) for offset in (1, -1)]
 
 
-class ExchangeTwo(Operation):
+class ExchangeTwo(PointToPoint):
     """The first input goes to the right, and the second input to the left."""
 
     takes = "pair"
-    has_async = True
 
     def call(self, api: Any, rank: int, tree: Any, **options: Any) -> Any:
-        return api.exchange(to_right=tree[0], to_left=tree[1], **self.where(api), **options)
+        options |= self.where(api) | self.filling()
+        return api.exchange(to_right=tree[0], to_left=tree[1], **options)
 
     def reference(self, xs: Sequence[Tensors], rank: int) -> Sequence[Tensors]:
         to_right, to_left = zip(*xs, strict=True)
-        from_left = arriving(to_right, self.grid.source(rank, 1), rank)
-        from_right = arriving(to_left, self.grid.source(rank, -1), rank)
+        from_left = arriving(to_right, self.grid.source(rank, 1), rank, self.fill)
+        from_right = arriving(to_left, self.grid.source(rank, -1), rank, self.fill)
         return [(from_left, from_right)]
 
 
@@ -219,6 +260,9 @@ class RingPass(Operation):
     def needs_join(self, api: str) -> bool:
         return not self.grid.wraps  # A rank forwards the last block that it sees.
 
+    def has_new_results(self) -> bool:
+        return False  # The first block is the input, and the others are sent on.
+
 
 @dataclass
 class Neighborhood(Operation):
@@ -228,6 +272,7 @@ class Neighborhood(Operation):
     edges: Pairs
 
     apis = ("exchange",)
+    variable = ("rows", "kind", "edges")
 
     @classmethod
     def draw(cls, choose: Choices, grid: Grid) -> Self:
@@ -281,6 +326,7 @@ class HaloExchange(Operation):
     mode: str
 
     takes = "tensor"
+    variable = ("rows", "width", "axes mode")
     method: ClassVar[str] = "halo_exchange"
 
     @classmethod
@@ -293,6 +339,9 @@ class HaloExchange(Operation):
         has_walls = not all(grid.periodic[axis] for axis in axes)
         mode = choose.one_of(["zeros", "replicate", "reflect"]) if has_walls else "zeros"
         return cls(grid, rows, axes, width, mode)
+
+    def along(self, choose: Choices, axis: int) -> Self:
+        return self.draw(choose, self.grid.along(axis))  # The rows depend on the axis.
 
     def call(self, api: Any, rank: int, tree: Any, **options: Any) -> Any:
         method = getattr(api, self.method)
@@ -360,6 +409,7 @@ class AllGather(Operation):
 
     has_async = True
     is_collective = True
+    variable = ("rows", "knows_sizes")
 
     @classmethod
     def draw(cls, choose: Choices, grid: Grid) -> Self:
@@ -380,12 +430,23 @@ class AllReduce(Operation):
 
     has_async = True
     is_collective = True
+    variable = ("rows", "op", "further_axes")
 
     @classmethod
     def draw(cls, choose: Choices, grid: Grid) -> Self:
         op = choose.one_of(["sum", *REDUCTIONS])
         others = [axis for axis in range(len(grid.shape)) if axis != grid.axis]
         return cls(grid, even_rows(choose, grid), op, choose.some_of(others, 0.5))
+
+    def along(self, choose: Choices, axis: int) -> Self:
+        further_axes = tuple(other for other in self.further_axes if other != axis)
+        return replace(self, grid=self.grid.along(axis), further_axes=further_axes)
+
+    def takes_complex(self) -> bool:
+        return self.op in ("sum", "mean")
+
+    def saves_results(self) -> bool:
+        return self.op in ("max", "min")
 
     def call(self, api: Any, rank: int, tree: Any, **options: Any) -> Any:
         if self.op == "mean" and isinstance(tree, tuple):
@@ -409,12 +470,19 @@ class ReduceScatter(Operation):
 
     has_async = True
     is_collective = True
+    variable = ("rows sizes", "op")
 
     @classmethod
     def draw(cls, choose: Choices, grid: Grid) -> Self:
         rows = even_rows(choose, grid)
         sizes = choose.partition(rows[0], grid.length) if choose.chance(0.4) else None
         return cls(grid, rows, choose.one_of(["sum", "sum", "max", "min"]), sizes)
+
+    def takes_complex(self) -> bool:
+        return self.op == "sum"
+
+    def saves_results(self) -> bool:
+        return self.op in ("max", "min")
 
     def call(self, api: Any, rank: int, tree: Any, **options: Any) -> Any:
         return api.reduce_scatter(tree, 0, self.op, sizes=self.sizes, **self.where(api), **options)
@@ -434,6 +502,7 @@ class AllToAll(Operation):
 
     has_async = True
     is_collective = True
+    variable = ("rows dim sizes knows_sizes",)
 
     @classmethod
     def draw(cls, choose: Choices, grid: Grid) -> Self:
@@ -443,7 +512,7 @@ class AllToAll(Operation):
             return cls(grid, rows, 0, sizes, knows_sizes=choose.chance(0.4))
         return cls(grid, rows, choose.one_of([0, 1]), (), knows_sizes=False)
 
-    def takes_vectors(self) -> bool:
+    def takes_any_ndim(self) -> bool:
         return self.dim == 0
 
     def call(self, api: Any, rank: int, tree: Any, **options: Any) -> Any:
@@ -469,6 +538,7 @@ class Broadcast(Operation):
     has_placeholder: bool
 
     is_collective = True
+    variable = ("rows", "root", "has_placeholder")
     method: ClassVar[str] = "broadcast"
 
     @classmethod
@@ -505,6 +575,7 @@ class Gather(Operation):
 
     apis = ("exchange",)
     is_collective = True
+    variable = ("rows", "root")
 
     @classmethod
     def draw(cls, choose: Choices, grid: Grid) -> Self:
@@ -537,6 +608,7 @@ class SameLoss(Operation):
 
     apis = ("functional",)
     takes = "tensor"
+    variable = ("rows", "function")
 
     @classmethod
     def draw(cls, choose: Choices, grid: Grid) -> Self:
@@ -599,6 +671,9 @@ class RingAttention(Operation):
         key = torch.cat(self.grid.line(keys, rank))
         return [[scaled_dot_product_attention(queries[rank], key, key.sin())] * 2]
 
+    def takes_complex(self) -> bool:
+        return False
+
     def is_plain_autograd(self) -> bool:
         return False
 
@@ -611,6 +686,7 @@ class Row(Operation):
 
     apis = ("exchange",)
     takes = "tensor"
+    variable = ("name",)
 
     @classmethod
     def draw(cls, choose: Choices, grid: Grid) -> Self:
@@ -625,6 +701,12 @@ class Row(Operation):
         return [OPERATIONS[self.name].reference(list(xs), rank)]
 
     def needs_join(self, api: str) -> bool:
+        return True  # The table does not say.
+
+    def takes_complex(self) -> bool:
+        return False  # The table does not say.
+
+    def saves_results(self) -> bool:
         return True  # The table does not say.
 
     def is_plain_autograd(self) -> bool:

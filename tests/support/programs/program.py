@@ -6,7 +6,7 @@ A variable is a name that stands for one matrix on each rank, and is assigned on
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 from textwrap import indent
@@ -15,7 +15,7 @@ from typing import Literal, NamedTuple
 import torch
 from torch import Tensor
 
-from .local import LEAVES, PARAMETERS, ROWS, Expression, make_leaf
+from .local import LEAVES, PARAMETERS, ROWS, Expression, converted, make_leaf, resized
 from .operations import Gather, Operation, Permute, Shift
 
 Names = tuple[str, ...]
@@ -61,6 +61,32 @@ class Compute:
         return f"{self.target} = {_by_rank(self.expressions)}"
 
 
+class Form(NamedTuple):
+    """How the variables of a call become its tensors.
+
+    Args:
+        detached: For each input, the ranks that detach it.
+        layouts: For each rank, the layout of its inputs (see ``local.LAYOUTS``).
+        is_bulky: Whether a pytree holds so many integers that it does not fit into an envelope.
+    """
+
+    detached: tuple[Ranks, ...]
+    dtype: torch.dtype
+    layouts: Names
+    is_bulky: bool
+
+    def notes(self) -> Iterator[str]:
+        for index, ranks in enumerate(self.detached):
+            if ranks:
+                yield f"input {index} is detached on {list(ranks)}"
+        if self.dtype != torch.float64:
+            yield f"as {self.dtype}"
+        if set(self.layouts) != {"plain"}:
+            yield f"the layout is {_by_rank(self.layouts)}"
+        if self.is_bulky:
+            yield "with a large tensor"
+
+
 @dataclass
 class Call:
     """All ranks call an operation. Each input has a target, which merges its results.
@@ -70,22 +96,36 @@ class Call:
         no_grad: The ranks that are under ``torch.no_grad()``.
         async_op: The ranks that pass ``async_op=True``.
         waits_later: Whether only a :class:`Wait` assigns the targets.
+        changes_results: Whether all ranks change the results in place before they use them.
     """
 
     targets: Names
     api: str
     operation: Operation
     inputs: Names
+    form: Form
     kept: Names
     no_grad: Ranks
     async_op: Ranks
     waits_later: bool
+    changes_results: bool
+
+    def tensors(self, variables: Mapping[str, Tensor], rank: int) -> list[Tensor]:
+        """Return the inputs of a rank with their shape and dtype, but not yet in their layout."""
+        tensors = []
+        for name, detached in zip(self.inputs, self.form.detached, strict=True):
+            x = variables[name].detach() if rank in detached else variables[name]
+            tensors.append(converted(resized(x, self.operation.input_shape(rank)), self.form.dtype))
+        return tensors
 
     def __str__(self) -> str:
         options = dict(vars(self.operation))
         notes = [f"on {options.pop('grid')}"]
-        if options.pop("is_flat"):
-            notes.append("as vectors")
+        if (ndim := options.pop("ndim")) != 2:
+            notes.append("as vectors" if ndim == 1 else "as images")
+        notes += self.form.notes()
+        if options.get("fill") == 0:
+            del options["fill"]
         if set(options["rows"]) == {ROWS}:
             del options["rows"]
         if set(self.kept) != {"all"}:
@@ -94,6 +134,8 @@ class Call:
             notes.append(f"no_grad on {list(self.no_grad)}")
         if self.async_op and not self.waits_later:
             notes.append(f"async_op with an immediate wait on {list(self.async_op)}")
+        if self.changes_results:
+            notes.append("the results are changed in place")
         arguments = [*self.inputs, *(f"{name}={value!r}" for name, value in options.items())]
         call = f"{self.api}.{type(self.operation).__name__}({', '.join(arguments)})"
         start = "start " if self.waits_later else ""
@@ -164,7 +206,11 @@ GRAD_INPUTS = ("a", "x")  # Of the ending "exchange.grad". Autograd prunes the w
 
 @dataclass
 class Step:
-    """A forward pass, and what becomes of the loss of ``output``."""
+    """A forward pass, and what becomes of the loss of ``output``.
+
+    Args:
+        accumulates: Whether the leaves keep their gradients, so that the next pass adds to them.
+    """
 
     body: list[Statement]
     output: str
@@ -172,10 +218,13 @@ class Step:
     ending: Ending
     logs_loss: bool
     is_marked: bool
+    accumulates: bool
 
     def __str__(self) -> str:
         loss = f"exchange.join(loss({self.output}))" if self.joins else f"loss({self.output})"
         lines = [*self.body, f"{self.ending}: {loss}"]
+        if self.accumulates:
+            lines.append("the gradients are kept")
         if self.logs_loss:
             lines.append("exchange.all_reduce of that loss, without detach()")
         if self.is_marked:
@@ -192,6 +241,8 @@ class Program:
         algorithm: How collectives travel between CPUs.
         schedule: The seed of the order in which simulated ranks take turns.
         breaks: The limit that the program is free to break.
+        rereads: Whether the ranks keep all results and gradients, and read them again at the end.
+        slow_rank: The rank that lags behind in asynchronous calls, if the ranks are real.
     """
 
     size: int
@@ -201,6 +252,8 @@ class Program:
     schedule: int
     uses_ddp: bool
     breaks: Limit | None
+    rereads: bool
+    slow_rank: int | None
 
     @property
     def statements(self) -> list[Statement]:
@@ -227,6 +280,10 @@ class Program:
         notes += [f"{leaf} is frozen on {list(ranks)}" for leaf, ranks in self.frozen.items()]
         if self.uses_ddp:
             notes.append("under DDP")
+        if self.rereads:
+            notes.append("all results and gradients are read again at the end")
+        if self.slow_rank is not None:
+            notes.append(f"rank {self.slow_rank} is slow")
         if self.breaks:
             notes.append(f"perhaps {self.breaks.value}")
         return "\n".join([f"# {'; '.join(notes)}", *map(str, self.steps)])
@@ -241,11 +298,16 @@ class Flags(NamedTuple):
 
 @dataclass
 class Trace:
-    """What an interpreter has observed on one rank. The results and flags are listed by target."""
+    """What an interpreter has observed on one rank. The results and flags are listed by target.
+
+    Args:
+        overwritten: The results and gradients that had other values when they were read again.
+    """
 
     results: dict[str, list[Tensor]] = field(default_factory=dict)
     flags: dict[str, Flags] = field(default_factory=dict)
     gradients: dict[str, Tensor | None] = field(default_factory=dict)
+    overwritten: list[str] = field(default_factory=list)
 
     def add_results(self, target: str, x: Tensor, results: Sequence[Tensor]) -> None:
         if target not in self.results:  # A checkpoint comes here again.

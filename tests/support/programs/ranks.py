@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+import time
 from collections.abc import Callable, Sequence
 from functools import cache, partial
 from typing import Any
@@ -32,13 +34,16 @@ from .program import (
 Variables = dict[str, Tensor]
 Waits = dict[str, Callable[[], Variables]]  # For each call in flight, what gives its targets.
 
+_BULKY_ROW = 9000  # Four rows of so many integers exceed the 256 KiB of an envelope.
 
-def run_on_rank(adapter: Adapter, program: Program) -> Trace:
-    return _OneRank(adapter, program).run()
+
+def run_on_rank(adapter: Adapter, program: Program, lag: float = 0) -> Trace:
+    """Run a program, whose slow rank sleeps for ``lag`` seconds before each start and each wait."""
+    return _OneRank(adapter, program, lag).run()
 
 
 class _OneRank(nn.Module):
-    def __init__(self, adapter: Adapter, program: Program) -> None:
+    def __init__(self, adapter: Adapter, program: Program, lag: float) -> None:
         super().__init__()
         self.program = program
         self.exchange_for = cache(partial(Exchange, adapter=adapter))
@@ -48,6 +53,8 @@ class _OneRank(nn.Module):
         self.leaves = program.make_leaves(self.rank, self.device)
         self.weights = nn.ParameterList(self.leaves[name] for name in local.PARAMETERS)
         self.trace = Trace()
+        self.lag = lag if self.rank == program.slow_rank else 0
+        self.held: list[tuple[str, Tensor, Tensor]] = []  # Each has a name, a tensor and its copy.
 
     def run(self) -> Trace:
         model: nn.Module = self
@@ -66,16 +73,36 @@ class _OneRank(nn.Module):
             if step.ending == "backward":
                 while losses:
                     losses.pop(0).backward()
-                for name, leaf in self.leaves.items():
-                    self.trace.add_gradient(name, f"step {index}", leaf.grad)
-                local.update(self.leaves.values())
+                self.update(f"step {index}", accumulates=step.accumulates)
             if step.logs_loss:
                 # torch 2.9 cannot always tell that a graph has been freed.
                 self.ring.all_reduce(loss.detach() if torch.__version__ < "2.10" else loss).item()
             if step.is_marked:
                 self.ring.mark_step(index)
         self.ring.mark_step()
+        for name, tensor, copy in self.held:
+            if not torch.allclose(tensor, copy, rtol=0, atol=0, equal_nan=True):
+                self.trace.overwritten.append(name)
         return self.trace
+
+    def update(self, where: str, *, accumulates: bool) -> None:
+        local.scale_gradients(self.leaves.values())
+        for name, leaf in self.leaves.items():
+            self.trace.add_gradient(name, where, leaf.grad)
+        if not accumulates:
+            for name, leaf in self.leaves.items():
+                self.hold(f"the gradient of {name} in {where}", leaf.grad)
+            local.update(self.leaves.values())
+
+    def hold(self, name: str, tensor: Tensor | None) -> None:
+        """Keep a tensor until the end. Other programs let its memory be freed and used again."""
+        if self.program.rereads and tensor is not None:
+            self.held.append((name, tensor.detach(), tensor.detach().clone()))
+
+    def fall_behind(self, call: Call) -> None:
+        """Let the peers start their next call while the data of this call is still to be read."""
+        if self.lag and call.waits_later:
+            time.sleep(self.lag)
 
     def forward(self, step: Step) -> Tensor:
         variables = dict(self.leaves)
@@ -111,16 +138,18 @@ class _OneRank(nn.Module):
     def start(self, call: Call, variables: Variables) -> Callable[[], Variables]:
         operation = call.operation
         api = functional if call.api == "functional" else self.exchange_for(operation.topology())
-        shape = operation.input_shape(self.rank)
-        inputs = [local.resized(variables[name], shape) for name in call.inputs]
+        in_layout = local.LAYOUTS[call.form.layouts[self.rank]]
+        inputs = [in_layout(x) for x in call.tensors(variables, self.rank)]
         tree: Any = inputs[0] if len(inputs) == 1 else inputs
         if len(inputs) == 2 and operation.takes == "pytree":
-            tree = (inputs[0], inputs[0].isnan().long(), inputs[1])
+            tree = (inputs[0], _integers(inputs[0], is_bulky=call.form.is_bulky), inputs[1])
         options = {"async_op": True} if self.rank in call.async_op else {}
+        self.fall_behind(call)
         with torch.set_grad_enabled(torch.is_grad_enabled() and self.rank not in call.no_grad):
             returned = operation.call(api, self.rank, tree, **options)
 
         def wait() -> Variables:
+            self.fall_behind(call)
             trees = operation.unpack(returned.wait() if options else returned)
             targets = {}
             for leaf, target, x in zip((0, -1), call.targets, inputs, strict=False):
@@ -128,6 +157,11 @@ class _OneRank(nn.Module):
                 if self.rank in call.no_grad:  # The first block of a ring pass is the input itself.
                     results = [y.detach() if y is x else y for y in results]
                 self.trace.add_results(target, x, results)
+                if call.changes_results:
+                    results = [local.change_in_place(y) for y in results]
+                if operation.has_new_results():
+                    for y in results:
+                        self.hold(f"a result for {target}", y)
                 kept = results[local.KEPT[call.kept[self.rank]]]
                 targets[target] = local.merge(kept, self.rank, self.device)
             return targets
@@ -165,7 +199,16 @@ class _OneRank(nn.Module):
         gradients: Sequence[Tensor | None] = grad(loss, list(trained.values()))
         for name, gradient in zip(trained, gradients, strict=True):
             self.trace.add_gradient(name, where, gradient)
+            self.hold(f"the gradient of {name} in {where}", gradient)
         return gradients
+
+
+def _integers(x: Tensor, *, is_bulky: bool) -> Tensor:
+    """Return a further tensor for a pytree, which can be split wherever ``x`` can."""
+    integers = x.isnan().long()
+    if not is_bulky:
+        return integers
+    return integers[..., None].expand(*x.shape, _BULKY_ROW // math.prod(x.shape[1:]))
 
 
 def _torch_grad(loss: Tensor, inputs: list[Tensor], **options: Any) -> Sequence[Tensor | None]:

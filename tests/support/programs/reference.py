@@ -1,6 +1,6 @@
 """Runs a program with plain torch in one process, whose loss is the sum of all ranks' losses.
 
-Checkpoints, joins and waits mean nothing here.
+Checkpoints, joins, waits and layouts mean nothing here.
 """
 
 from __future__ import annotations
@@ -34,9 +34,9 @@ class _AllRanks:
             if step.ending == "exchange.grad":
                 self.grad(step.output, GRAD_INPUTS, f"step {index}", create_graph=False)
             elif step.ending != "no backward":
-                self.loss(step.output).backward()
+                self.backward(step.output)
             if step.ending == "backward":
-                self.update(f"step {index}")
+                self.update(f"step {index}", accumulates=step.accumulates)
         return self.traces
 
     def execute(self, statement: Statement) -> None:
@@ -60,7 +60,7 @@ class _AllRanks:
         operation = call.operation
         inputs = []
         for rank, own in enumerate(self.variables):
-            xs = [local.resized(own[name], operation.input_shape(rank)) for name in call.inputs]
+            xs = call.tensors(own, rank)
             inputs.append([x.detach() if rank in call.no_grad else x for x in xs])
         for rank, own in enumerate(self.variables):
             for index, target in enumerate(call.targets):
@@ -71,11 +71,21 @@ class _AllRanks:
                 if rank in call.no_grad:
                     results = [y.detach() for y in results]
                 self.traces[rank].add_results(target, inputs[rank][index], results)
+                if call.changes_results:
+                    results = [local.change_in_place(y.clone()) for y in results]
                 own[target] = local.merge(results[local.KEPT[call.kept[rank]]], rank, CPU)
 
     def loss(self, output: str) -> Tensor:
         zero = torch.zeros((), requires_grad=True)  # All losses may be constants.
         return sum([local.loss_of(own[output]) for own in self.variables], zero)
+
+    def backward(self, output: str) -> None:
+        self.loss(output).backward()
+        # Autograd may give the leaves of several ranks views of one gradient.
+        for own in self.variables:
+            for name in local.LEAVES:
+                if (gradient := own[name].grad) is not None:
+                    own[name].grad = gradient.clone()
 
     def grad(
         self, output: str, inputs: Sequence[str], where: str, *, create_graph: bool
@@ -98,12 +108,15 @@ class _AllRanks:
             by_rank[rank].append(gradient)
         return by_rank
 
-    def update(self, where: str) -> None:
+    def update(self, where: str, *, accumulates: bool) -> None:
         for name in local.LEAVES:
             leaves = [own[name] for own in self.variables]
             gradients = [leaf.grad for leaf in leaves if leaf.grad is not None]
-            for leaf, trace in zip(leaves, self.traces, strict=True):
-                if self.program.uses_ddp and name in local.PARAMETERS and gradients:
+            if self.program.uses_ddp and name in local.PARAMETERS and gradients:
+                for leaf in leaves:
                     leaf.grad = torch.stack(gradients).sum(0) / len(leaves)
+            local.scale_gradients(leaves)
+            for leaf, trace in zip(leaves, self.traces, strict=True):
                 trace.add_gradient(name, where, leaf.grad)
-            local.update(leaves)
+            if not accumulates:
+                local.update(leaves)
