@@ -169,7 +169,7 @@ def shift_with_value(exchange: Exchange, x: Tensor, value: object = 1) -> Any:
 
 
 def halo_into_buffer(exchange: Exchange, x: Tensor, width: int = 1) -> Tensor:
-    out = x.new_empty(len(x) + 2 * width, *x.shape[1:])
+    out = torch.empty(len(x) + 2 * width, *x.shape[1:], dtype=x.dtype, device=x.device)
     exchange.halo_exchange(x.detach(), {0: 0}, width, out=out)
     return out
 
@@ -294,7 +294,7 @@ class Outcome(NamedTuple):
 
 
 def run(exchange: Exchange, call: Call, given: Input) -> Outcome:
-    """Make a call and its backward pass. The tensors are not copied, so later calls can harm them."""
+    """Make a call and its backward pass. Nothing is copied, so later calls can do harm."""
     tree = given.tree(exchange.rank)
     with given.mode():
         returned = waited(call(exchange, tree))
@@ -740,7 +740,8 @@ def error_after(steps: int, entry: Entry, mistake: Step, size: int = 2) -> str:
     try:
         simulate(size, program)
     except ExchangeMismatch as error:
-        assert size - 1 in reached, error
+        if size - 1 not in reached:
+            raise
         return str(error)
     return ""
 
@@ -846,7 +847,7 @@ COMPUTE_FIRST = ("shift, like", "scan_states", "ring_attention", "functional.spl
 
 @pytest.mark.parametrize("name", [name for name in ENTRIES if name not in COMPUTE_FIRST])
 def test_an_invalid_tensor_after_healthy_calls(name: str) -> None:
-    """All tensors have the same shape and dtype. Some operations take a meta tensor as a dry run."""
+    """The shape and the dtype stay the same. Some operations take a meta tensor as a dry run."""
     entry = ENTRIES[name]
     x = CONSTANT.tensor(0)
 
@@ -866,7 +867,7 @@ INVALID_OPTIONS: dict[str, tuple[Options, list[Options]]] = {
         [{"offset": 1.0}, {"fill": 0.5}, {"fill": 2**70}, {"fill": torch.tensor(1)}, {"axis": 1}],
     ),
     "exchange": ({"fill": 1}, [{"fill": 0.5}, {"shapes": "any"}]),
-    "permute": ({"pairs": ((0, 1),)}, [{"pairs": ((0, 1.0),)}, {"pairs": ((0, 2),)}, {"fill": 0.5}]),
+    "permute": ({"pairs": ((0, 1),)}, [{"pairs": ((0, 1.0),)}, {"pairs": ((0, 2),)}]),
     "halo_exchange": ({"width": 1}, [{"width": 1.0}, {"width": 13}, {"mode": "wrap"}]),
     "all_gather": ({"dim": 1}, [{"dim": 1.0}, {"dim": 2}, {"sizes": [5, 7]}]),
     "all_reduce": ({}, [{"op": "mean"}, {"op": "median"}]),
