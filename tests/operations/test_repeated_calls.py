@@ -505,6 +505,25 @@ def test_another_tensor(name: str, size: int) -> None:
 
 
 @pytest.mark.sample(
+    "halo_exchange-rows", "halo_reduce-rows", "functional.halo_exchange-rows", "shift-float32",
+    "reduce_scatter-columns", "all_to_all-columns", "neighbor_all_reduce-float32",
+    "all_reduce-constant", "ring_attention-rows",
+)  # fmt: skip
+@pytest.mark.parametrize("change", ["rows", "columns", "float32", "transposed", "constant"])
+@pytest.mark.parametrize("name", [name for name, entry in ENTRIES.items() if entry.changes])
+def test_another_tensor_with_each_option(name: str, change: str) -> None:
+    """Some plans depend on the tensor only with an option, as that of a reflected halo does."""
+    entry = ENTRIES[name]
+    one, other = TENSOR_CHANGES[change]
+    for options in entry.changes:
+        if change == "rows" and "sizes" in options:
+            continue  # These sizes fit only the first tensor.
+        call = partial(entry.call, **options)
+        second = (call, other._replace(seed=1))
+        check_both_orders(3, entry.topology, (call, one), second, str(options))
+
+
+@pytest.mark.sample(
     "inline-shift", "inline-shift, discovering", "separate-exchange", "separate-all_reduce",
     "inline-all_gather", "inline-broadcast",
 )  # fmt: skip
@@ -842,7 +861,13 @@ def answers_before_and_after(
 
 
 # These entries compute with their input before anything is checked or sent.
-COMPUTE_FIRST = ("shift, like", "scan_states", "ring_attention", "functional.split")
+COMPUTE_FIRST = (
+    "halo_exchange, out",
+    "shift, like",
+    "scan_states",
+    "ring_attention",
+    "functional.split",
+)
 
 
 @pytest.mark.parametrize("name", [name for name in ENTRIES if name not in COMPUTE_FIRST])
@@ -889,6 +914,17 @@ def test_an_invalid_option_after_healthy_calls(name: str) -> None:
     invalid = [call_with(valid | change) for change in changes]
     answers = answers_before_and_after(entry.topology, call_with(valid), invalid)
     assert [text for text in answers if not text.startswith("raises")] == []
+
+
+@pytest.mark.parametrize("name", ["halo_exchange", "halo_reduce"])
+def test_a_shard_that_has_become_too_small(name: str) -> None:
+    call = partial(ENTRIES[name].call, width=3)
+    x = CONSTANT.tensor(0)
+    too_small = x[: 2 if name == "halo_exchange" else 8]
+    (text,) = answers_before_and_after(
+        OPEN_RING, lambda exchange: call(exchange, x), [lambda exchange: call(exchange, too_small)]
+    )
+    assert text.startswith("raises ArgumentError")
 
 
 def test_a_fill_that_fits_only_the_earlier_dtype() -> None:
