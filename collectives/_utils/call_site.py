@@ -38,12 +38,14 @@ class CallSite(NamedTuple):
 _LIBRARY_PREFIXES = ("collectives.", "torch.")
 
 
-def find_call_site() -> CallSite:
-    """Return the innermost frame outside this library and torch. It prints as ``file:line``."""
-    frame: FrameType | None = sys._getframe(1)
+def find_call_site(own_frames: int = 0) -> CallSite:
+    """Return the innermost frame outside this library and torch. It prints as ``file:line``.
+
+    The search skips ``own_frames``, which are known to be ours, because each frame takes time.
+    """
+    frame: FrameType | None = sys._getframe(own_frames + 1)
     while frame is not None:
-        module = frame.f_globals.get("__name__", "")
-        if not module.startswith(_LIBRARY_PREFIXES):
+        if not frame.f_globals.get("__name__", "").startswith(_LIBRARY_PREFIXES):
             return CallSite(frame.f_code, frame.f_lasti)
         frame = frame.f_back
     return CallSite(code=None, offset=0)

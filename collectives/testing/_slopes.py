@@ -111,8 +111,8 @@ class ConstantsMode(TorchDispatchMode):
 class _DisturbedRequest(request.Request):
     """An exchange of this library, whose transports bypass the operators of torch.distributed."""
 
-    def _prepare_inputs(self, tensors: Sequence[Tensor | None]) -> list[Tensor]:
-        return super()._prepare_inputs(_disturb(tensors))
+    def prepare(self, tensors: Sequence[Any], fill: float, bits: Any, **_: bool) -> None:
+        super().prepare(_disturb(tensors), fill, bits, are_plain=False)
 
 
 class FiniteDifferences:
