@@ -47,6 +47,7 @@ _STATIC_SCALARS = (str, bytes, int, float, np.generic, Enum, torch.dtype, Path)
 # These only describe how an object was created: by Block[int](...), or as a BatchFeature.
 _IGNORED_ATTRIBUTES = ("__orig_class__", "skip_tensor_conversion")
 _Builder = Callable[[list[Any]], Any]
+_Path = tuple[str | int, ...]
 
 _TUPLE_REMEDY = "pass rows as a list, as in list(ids), and fields or columns as a dict"
 _OBJECTS_REMEDY = (
@@ -283,9 +284,10 @@ def _is_scalar(node: object) -> bool:
 def _build(spec: TreeSpec, tensors: Iterator[Tensor], values: Iterator[object]) -> Any:
     if spec.build is not None:
         # The leaves arrive in sorted key order, but the container gets its original order back.
-        children = [None] * len(spec.children)
+        children: list[Any] = [None] * len(spec.children)
         for index, child_spec in spec.children:
-            children[index] = _build(child_spec, tensors, values)
+            is_tensor = not child_spec.signature  # This saves a call for most nodes.
+            children[index] = next(tensors) if is_tensor else _build(child_spec, tensors, values)
         return spec.build(children)
     if spec.signature == _ARRAY_SIGNATURE:
         return next(tensors).numpy(force=True)
@@ -302,7 +304,7 @@ def _flatten_into(
     values: list[Value],
     where: Ranked,
     operation: str,
-    path: tuple[str, ...],
+    path: _Path,
 ) -> TreeSpec:
     """Append the leaves of a pytree to ``tensors`` and ``values``, and return its spec."""
     if isinstance(tree, Tensor):
@@ -318,8 +320,7 @@ def _flatten_into(
         return TreeSpec(_ARRAY_SIGNATURE, num_tensors=1)
 
     if len(path) > _MAX_DEPTH:
-        location = "".join(path[:8])
-        problem = f"the tree contains itself at tree{location}..."
+        problem = f"the tree contains itself at {_format_path(path[:8])}..."
         raise rank_error(where, operation, problem, "remove the cycle")
     node = open_container(tree)
     if node is None or node.unsendable:
@@ -336,8 +337,7 @@ def _flatten_into(
     for index in order:
         key = keys[index] if keys else index
         child = node.children[index]
-        child_path = (*path, f"[{key}]")
-        child_spec = _flatten_into(child, tensors, values, where, operation, child_path)
+        child_spec = _flatten_into(child, tensors, values, where, operation, (*path, key))
         children.append((index, child_spec))
         num_tensors += child_spec.num_tensors
         num_values += child_spec.num_values
@@ -357,12 +357,16 @@ def _flatten_into(
     )
 
 
+def _format_path(path: _Path) -> str:
+    return "tree" + "".join([f"[{key}]" for key in path])
+
+
 def _cannot_flatten(
-    tree: object, node: Container | None, where: Ranked, operation: str, path: tuple[str, ...]
+    tree: object, node: Container | None, where: Ranked, operation: str, path: _Path
 ) -> Exception:
     """Return the error for an object that is no container, or one that could not be rebuilt."""
     kind = type(tree).__name__
-    location = "tree" + "".join(path)
+    location = _format_path(path)
     if node is None:
         problem = (
             "expected a tensor, a numeric array, a real number or a string, or a tuple, list, dict"
@@ -505,7 +509,7 @@ def _other_attributes(instance: object, keys: list[str]) -> list[str]:
 
 
 def _format_keys(keys: Iterable[object]) -> list[str]:
-    return [repr(to_builtin(key)) for key in keys]
+    return [repr(key if type(key) is str else to_builtin(key)) for key in keys]
 
 
 def _describe(context: Any, unsendable: list[str]) -> str:
