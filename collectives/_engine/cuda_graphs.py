@@ -56,7 +56,7 @@ def check_captured_call(call: Call) -> None:
         operation = f"backward of {operation}"
     check_captured_exchange(call.endpoint, communicator, operation)
 
-    if call.phase == "metadata":
+    if call.description.phase == "metadata":
         is_warm = communicator.connection.is_connected
     elif call.device.type == "cpu":
         raise rank_error(
@@ -65,8 +65,8 @@ def check_captured_call(call: Call) -> None:
             "a CUDA graph is being captured, and its replays would not exchange CPU tensors",
             f"exchange them outside of the capture, or move them to {communicator.device}",
         )
-    elif call.device_links:
-        is_warm = call.device_links <= communicator.connection.device_links
+    elif call.routing.device_links:
+        is_warm = call.routing.device_links <= communicator.connection.device_links
     else:
         is_warm = communicator.connection.has_payload_transport
     if not is_warm:

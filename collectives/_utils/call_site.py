@@ -44,11 +44,9 @@ def find_call_site(own_frames: int = 0) -> CallSite:
     The search skips ``own_frames``, which are known to be ours, because each frame takes time.
     """
     frame: FrameType | None = sys._getframe(own_frames + 1)
-    while frame is not None:
-        if not frame.f_globals.get("__name__", "").startswith(_LIBRARY_PREFIXES):
-            return CallSite(frame.f_code, frame.f_lasti)
+    while frame and frame.f_globals.get("__name__", "").startswith(_LIBRARY_PREFIXES):
         frame = frame.f_back
-    return CallSite(code=None, offset=0)
+    return CallSite(frame.f_code, frame.f_lasti) if frame else CallSite(code=None, offset=0)
 
 
 def find_direct_caller(depth: int) -> CallSite | None:

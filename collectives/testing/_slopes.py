@@ -29,12 +29,12 @@ import torch
 from torch import Tensor, nn
 from torch import distributed as dist
 
-from .._engine import request
+from .._engine.request import Request
 from .._utils.torch_internals import TorchDispatchMode, pytree
 from ._exact import InconclusiveError, is_in_place
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
+    from collections.abc import Callable, Iterator
 
 _STEP = 1e-10  # This is small enough to miss the kinks of a ReLU, and large enough for float64.
 _COARSE = 1e5  # This many steps outweigh float32, and the rounding of a distance near 0.
@@ -108,11 +108,12 @@ class ConstantsMode(TorchDispatchMode):
         return x if key in self._released else self._values[key].clone()
 
 
-class _DisturbedRequest(request.Request):
-    """An exchange of this library, whose transports bypass the operators of torch.distributed."""
+_create_request = Request.__init__
 
-    def prepare(self, tensors: Sequence[Any], fill: float, bits: Any, **_: bool) -> None:
-        super().prepare(_disturb(tensors), fill, bits, are_plain=False)
+
+def _create_disturbed_request(request: Request, call: Any, tensors: Any, *others: Any) -> None:
+    """Disturb an exchange, whose transports bypass the operators of torch.distributed."""
+    _create_request(request, call, _disturb(tensors), *others)
 
 
 class FiniteDifferences:
@@ -212,7 +213,8 @@ class FiniteDifferences:
 
     def _loss_with(self, shifts: Shifts, *, releases: bool = False) -> float:
         self._constants.begin_pass(releases=releases)
-        with patch.object(request, "Request", _DisturbedRequest) if releases else nullcontext():
+        disturbed = patch.object(Request, "__init__", _create_disturbed_request)
+        with disturbed if releases else nullcontext():
             return self._evaluate(shifts, self._constants)
 
     def _draw_shifts(self, names: list[str], direction: int, scale: float) -> Shifts:

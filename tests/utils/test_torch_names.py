@@ -72,9 +72,9 @@ def test_the_node_of_a_leaf() -> None:
 @pytest.mark.usefixtures("world")
 def test_tensor_subclasses() -> None:
     fake = FakeTensorMode().from_tensor(torch.ones(1))
-    check("fake_mode", dir(fake), "_engine.autograd.arguments:_find_refusal")
+    check("fake_mode", dir(fake), "_engine.arguments:_find_refusal")
     x = DTensor.from_local(torch.ones(1), init_device_mesh("cpu", (2,)))
-    check("to_local", dir(x), "_engine.autograd.arguments:_find_refusal")
+    check("to_local", dir(x), "_engine.arguments:_find_refusal")
     check("placements", dir(x), "testing._exact:convert_model")
     check("DTensor", [type(x).__name__], "nn.shards:local_shard")
 

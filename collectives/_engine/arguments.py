@@ -1,0 +1,235 @@
+"""Validates the tensors, the plan and the options of an exchange, before anything is posted."""
+
+from __future__ import annotations
+
+import cmath
+from functools import lru_cache
+from operator import attrgetter
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch import Tensor
+
+from .._protocol.envelope import MAX_GRADIENTS
+from .._protocol.messages import differentiable
+from .._utils.reporting import rank_error
+from .._utils.torch_internals import disable_dispatch_modes, is_zero_tensor
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
+    from .._protocol.envelope import Route
+    from .._protocol.plan import Plan, Spec
+    from .._utils.reporting import Ranked
+    from .communicator import Communicator
+
+_PLAIN_CLASSES = frozenset({Tensor, torch.nn.Parameter})
+_QUANTIZED = (torch.qint8, torch.quint8, torch.qint32, torch.quint4x2, torch.quint2x4)
+_read_form = attrgetter("layout", "is_nested", "is_meta")
+_DENSE_FORMS = frozenset({(torch.strided, False, False)})
+
+# ---- tensors -------------------------------------------------------------------------------------
+# Every run asks the first two questions. With map(), they take no Python call for each tensor.
+
+
+def are_plain(tensors: Sequence[Any]) -> bool:
+    """Return whether all are dense tensors of no subclass that have memory."""
+    return (
+        _PLAIN_CLASSES.issuperset(map(type, tensors))
+        and _DENSE_FORMS.issuperset(map(_read_form, tensors))
+        and have_storage(tensors)
+    )
+
+
+def are_materialized(tensors: Sequence[Any]) -> bool:
+    """Return whether the memory of each of some dense tensors holds its values, in their order."""
+    return (
+        _PLAIN_CLASSES.issuperset(map(type, tensors))
+        and all(map(Tensor.is_contiguous, tensors))
+        and not any(map(Tensor.is_conj, tensors))
+        and not any(map(Tensor.is_neg, tensors))
+        and not any(map(is_zero_tensor, tensors))
+    )
+
+
+def have_storage(tensors: Sequence[Tensor]) -> bool:
+    """Return ``False`` if a dense tensor is only a wrapper, as those of ``torch.func`` are."""
+    try:
+        list(map(Tensor.data_ptr, tensors))
+    except RuntimeError:
+        return False
+    return True
+
+
+def checked(communicator: Communicator, operation: str, x: Tensor) -> Tensor:
+    """Validate a tensor for sending, and return it as a plain ``Tensor``.
+
+    Raises:
+        ArgumentError: If ``x`` is not a dense tensor with data on a supported device.
+    """
+    if communicator.is_alone:  # Without a group, any tensor can be copied.
+        return x
+    is_plain = are_plain([x])
+    refusal = None if is_plain else _find_refusal(x)
+    if refusal is not None:
+        raise rank_error(communicator, operation, *refusal)
+    check_device_and_dtype(communicator, operation, x.device, x.dtype)
+    if is_plain:
+        return x
+    if type(x).__torch_dispatch__ is not Tensor.__torch_dispatch__:
+        # A wrapper subclass has no memory of its own. Cloning waits for an AsyncCollectiveTensor,
+        # which tensor-parallel layers return, and unwraps it.
+        x = x.clone()
+        if type(x) is not Tensor:
+            problem = f"expected a plain tensor, got a {type(x).__name__}"
+            raise rank_error(communicator, operation, problem, "exchange its contents")
+    # Creating an alias also unwraps a tensor that has escaped from a finished torch.func transform.
+    return x.as_subclass(Tensor)
+
+
+def _find_refusal(x: Tensor) -> tuple[str, str] | None:
+    """Return why a tensor cannot be sent and what to do instead, or ``None`` if it can be."""
+    is_subclass = type(x) not in _PLAIN_CLASSES
+    if is_subclass and hasattr(x, "fake_mode"):
+        return "a fake tensor has no data to send", "pass a real tensor"
+    if is_subclass and hasattr(x, "to_local"):
+        return "a DTensor spans several ranks", "exchange its local shard, x.to_local()"
+    if x.is_nested:
+        return "a nested tensor has no single shape", "exchange x.values() and x.offsets()"
+    if x.layout is not torch.strided:
+        return f"expected a dense tensor, got layout {x.layout}", "exchange its indices and values"
+    if x.is_meta:
+        return "a meta tensor has no data to send", "give shapes through like="
+    return None
+
+
+def check_device_and_dtype(
+    communicator: Communicator, operation: str, device: torch.device, dtype: torch.dtype
+) -> None:
+    """Raise an ArgumentError unless the group can send the tensors of a device and dtype."""
+    own = communicator.device
+    if device != own and device.type != "cpu":
+        problem = f"expected a tensor on {own}, got one on {device}"
+        raise rank_error(communicator, operation, problem, f"move it: x.to('{own}')")
+    if dtype in _QUANTIZED:
+        problem = "a quantized tensor loses its scale"
+        raise rank_error(communicator, operation, problem, "exchange x.int_repr() and the scale")
+
+
+def common_device(
+    communicator: Communicator, plan: Plan, devices: Sequence[torch.device]
+) -> torch.device:
+    """Return the device of all inputs or, if there are no inputs, the communicator's device."""
+    first = devices[0] if devices else communicator.device
+    for device in devices:
+        if device != first:
+            raise rank_error(
+                communicator,
+                plan.operation,
+                f"expected all tensors on one device, got {first} and {device}",
+                "move them, or exchange them in separate calls",
+            )
+    return first
+
+
+def needs_real_peers(where: Ranked, operation: str, obstacle: str) -> Exception:
+    """Return the error for a call that a dry run cannot make."""
+    return rank_error(
+        where,
+        operation,
+        f"this call needs data from other ranks, which {obstacle} cannot provide",
+        "in a dry run, send only tensors, pass shapes='same', and do not trace the call",
+    )
+
+
+# ---- plans ---------------------------------------------------------------------------------------
+
+
+def check_plan(where: Ranked, plan: Plan, num_inputs: int, num_templates: int) -> None:
+    """Raise an ArgumentError unless each transfer has a tensor, and each peer exists."""
+    if len(plan.sends) != num_inputs or len(plan.receives) != num_templates:
+        raise rank_error(
+            where,
+            plan.operation,
+            f"the plan has {len(plan.sends)} sends and {len(plan.receives)} receives,"
+            f" but got {num_inputs} inputs and {num_templates} templates",
+            "pass one input per send, and one template per receive in default_like= or expected=",
+        )
+    for transfer in plan.sends + plan.receives:
+        if transfer.peer is not None and not 0 <= transfer.peer < where.size:
+            problem = f"the plan's peer {transfer.peer} does not exist"
+            raise rank_error(where, plan.operation, problem, "use a rank of the Exchange, or None")
+
+
+def check_copies(
+    where: Ranked,
+    plan: Plan,
+    copies: Sequence[tuple[int, int]],
+    sent: Sequence[Spec],
+    expected: Sequence[Spec],
+) -> None:
+    """Compare what a rank sends to itself with what it expects, as an envelope would."""
+    sources = [receive.peer for receive in plan.receives]
+    if sources.count(where.rank) != len(copies):
+        problem = "the plan receives from this rank itself without a matching send"
+        remedy = "give each such receive its own channel, and a send on that channel"
+        raise rank_error(where, plan.operation, problem, remedy)
+    for i, j in copies:
+        if sent[i] != expected[j]:
+            raise rank_error(
+                where,
+                plan.operation,
+                f"like= expects {expected[j]}, but this rank sends {sent[i]} to itself",
+                "pass a like= with the shape and dtype of the input",
+            )
+
+
+def check_number_of_tensors(where: Ranked, plan: Plan, routes: Iterable[Route]) -> None:
+    """Raise an ArgumentError if an envelope has no room for one bit per tensor."""
+    most = 0
+    for route in routes:
+        most = max(most, len(route.outgoing.indices), len(route.incoming.indices))
+    if most > MAX_GRADIENTS:
+        raise rank_error(
+            where,
+            plan.operation,
+            f"expected at most {MAX_GRADIENTS} tensors for one peer in grad mode, got {most}",
+            "concatenate them, or use several calls",
+        )
+
+
+# ---- fill ----------------------------------------------------------------------------------------
+
+
+def check_fill(where: Ranked, plan: Plan, specs: Sequence[Spec], fill: object) -> None:
+    """Raise an ArgumentError if the dtype of a received tensor cannot represent ``fill``."""
+    if not isinstance(fill, (int, float, complex)):
+        raise rank_error(
+            where,
+            plan.operation,
+            f"fill must be a number, got {type(fill).__name__}",
+            "to fill with a tensor, replace the result after the exchange",
+        )
+    if fill == 0:
+        return
+    for dtype in {spec.dtype for spec in specs}:
+        if not _can_hold(dtype, fill):
+            raise rank_error(
+                where,
+                plan.operation,
+                f"fill={fill!r} cannot be represented in {dtype}",
+                "use another fill value, or send each dtype separately",
+            )
+
+
+@lru_cache(typed=True)
+def _can_hold(dtype: torch.dtype, number: complex) -> bool:
+    try:
+        with disable_dispatch_modes():  # FakeTensorMode would leave a wrong answer in the cache.
+            # torch checks for an overflow only if a tensor has several elements.
+            held = torch.full((2,), number, dtype=dtype, device="cpu")[0].item()
+    except (RuntimeError, TypeError, OverflowError):
+        return False
+    if not differentiable(dtype):
+        return held == number
+    return cmath.isinf(held) == cmath.isinf(number) and cmath.isnan(held) == cmath.isnan(number)

@@ -1,0 +1,300 @@
+"""Runs a plan differentiably, and returns before the results have arrived.
+
+Starting and waiting are separate autograd nodes that swap roles in the backward pass, so the
+computation between them overlaps with communication in both passes::
+
+    inputs --> _Start --empty output--> _Wait --> results
+               waits for the gradients  starts to send the gradients
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch import Tensor
+
+from ..._network.transports.device import current_stream, hand_over, take_over_from
+from ..._utils.reporting import rank_error
+from ..._utils.torch_internals import (
+    after_backward,
+    forward_ad_active,
+    inside_backward,
+    transforms_active,
+    will_run_backward,
+)
+from ...errors import ExchangeError
+from .. import async_request
+from ..arguments import are_plain, check_fill, checked
+from ..call import Signature, prepare_call
+from ..endpoint import check_models_are_whole
+from ..gradient_flow import find_aliases
+from .communicate import (
+    Backward,
+    Gradients,
+    allow_backward,
+    communicate,
+    prepare_for_absent,
+    record_without_backward,
+)
+from .dry_run import is_dry_run
+from .skipped import WATCHED_RUNS, warn_if_skipped
+from .token import ChainPosition, apply_ordered, empty_output, prepare_inputs, record_constant
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from ..._protocol.plan import Plan, Spec
+    from ..call import Call
+    from ..endpoint import Endpoint
+    from ..gradient_flow import GradientFlow, Offer
+    from ..order import Recordable
+
+
+def start_communicate(
+    endpoint: Endpoint,
+    plan: Plan,
+    tensors: Sequence[Tensor],
+    expected: Sequence[Spec] | None = None,
+    *,
+    fill: float = 0,
+    device: torch.device | None = None,
+) -> Callable[[], Sequence[Tensor]]:
+    """Start ``communicate``, and return a function that waits for the results."""
+    communicator = endpoint.communicator
+    is_local = communicator.is_alone or is_dry_run(communicator, tensors)
+    if is_local or transforms_active() or forward_ad_active():
+        return hand_over(communicate(endpoint, plan, tensors, expected, fill=fill, device=device))
+    check_models_are_whole(endpoint, plan.name)
+    if not are_plain(tensors):
+        tensors = [checked(communicator, plan.operation, x) for x in tensors]
+    call = prepare_call(endpoint, plan, tensors, expected, device, grad=torch.is_grad_enabled())
+    check_fill(communicator, plan, call.expected, fill)
+    if call.offer is not None:
+        return _start_recorded(call, call.offer, tensors, fill)
+    request = async_request.start(call, tensors, fill=fill)
+    if call.grad:
+        record_constant(endpoint, call.device)
+    return request.wait
+
+
+def start_gradient_exchange(
+    endpoint: Endpoint,
+    plan: Plan,
+    gradients: Sequence[Tensor | None],
+    specs: Sequence[Spec],
+    *,
+    device: torch.device,
+) -> Callable[[], Sequence[Tensor | None]]:
+    """Start sending gradients from a hand-written backward, and return a function that waits.
+
+    ``specs`` describes both the sends and the receives of the plan. A gradient that is
+    ``None``, or that has no source rank, arrives as ``None``. The caller must always wait.
+    """
+    inputs = [Signature(shape, dtype, device) for shape, dtype in specs]
+    call = prepare_call(endpoint, plan, inputs, None, device, grad=False, phase="backward")
+    return async_request.start(call, gradients).wait
+
+
+def _start_recorded(
+    call: Call, offer: Offer, tensors: Sequence[Tensor], fill: float
+) -> Callable[[], Sequence[Tensor]]:
+    """Start an exchange. Its wait records it in the autograd graph, unless it is constant."""
+    communicator = call.communicator
+    is_chained = call.endpoint.settings.is_chained
+    if not offer.has_sends:
+        allow_backward(call)
+    with torch.no_grad():  # A detached input would hide whether it needs a snapshot.
+        request = async_request.start(call, tensors, fill=fill, bits=offer.bits)
+    started = _Started(call, offer, request, tensors)
+    inputs = prepare_inputs(communicator, tensors)[0] if is_chained else tensors
+    start_output = _Start.apply(started, *inputs)  # type: ignore[no-untyped-call]
+    # A checkpoint must repeat the start on all ranks, even if the wait lies outside of it.
+    record_constant(call.endpoint, call.device)
+    unwaited = _Unwaited(started)
+    stream = current_stream(call.device)
+
+    def wait() -> Sequence[Tensor]:
+        results = request.wait()
+        unwaited.cancel()
+        flow = started.flow()
+        if flow.is_constant:
+            record_without_backward(call)
+            allow_backward(call)  # A join may have come since the start.
+            return results
+        if call.plan.has_ties:
+            take_over_from(stream, tensors)
+        state = (started, Backward(call, started.label, offer, flow, tensors, results), results)
+        # Only the wait is on the token chain, because a backward pass may run before it.
+        # After a join, one rank may read a sum by itself, so only its results lead to a backward.
+        is_late = unwaited.is_joined and call.plan.collective
+        start = prepare_inputs(communicator, [start_output])[0] if is_late else [start_output]
+        is_on_chain = is_chained and not is_late
+        outputs = apply_ordered(_Wait, communicator, state, start, is_chained=is_on_chain)
+        if communicator.order.watched_runs[started.label.call_site] < WATCHED_RUNS:
+            warn_if_skipped(call, started.label, tensors, flow.receives)
+        return outputs[: len(results)]
+
+    return wait
+
+
+class _Started:
+    """What the autograd nodes of one asynchronous exchange share. It keeps no input or result."""
+
+    def __init__(
+        self,
+        call: Call,
+        offer: Offer,
+        request: async_request.AsyncRequest,
+        tensors: Sequence[Tensor],
+    ) -> None:
+        self.call = call
+        self.offer = offer
+        self.label = request.handshake.label
+        self._handshake = request.handshake
+        self._aliases = find_aliases(tensors)
+        self._wait_for_gradients: Callable[[], Gradients] | None = None
+
+    def flow(self) -> GradientFlow:
+        """Return which transfers have a gradient, once the envelopes have been verified."""
+        return self.offer.settle(self._handshake.received_bits, self._aliases)
+
+    def expect_gradients(self, wait: Callable[[], Gradients]) -> None:
+        """Keep the result of :meth:`Backward.start` for :meth:`take_gradients`."""
+        self._wait_for_gradients = wait
+
+    def take_gradients(self, ctx: Any) -> Gradients:
+        """In the backward of the node ``ctx``, wait for the gradient of each input."""
+        wait = self._wait_for_gradients
+        assert wait is not None
+        self._wait_for_gradients = None  # The graph must not keep the gradients alive.
+        gradients = wait()
+        prepare_for_absent(ctx, gradients, self.offer.requires_grad)
+        return gradients
+
+
+class _Start(torch.autograd.Function):
+    """Connects the inputs of an asynchronous exchange to an empty output, and waits in backward."""
+
+    @staticmethod
+    def forward(ctx: Any, started: _Started, *_inputs: Tensor) -> Tensor:
+        ctx.started = started
+        ctx.set_materialize_grads(False)
+        return empty_output(started.call.device)
+
+    @staticmethod
+    def backward(ctx: Any, _: Tensor | None) -> tuple[Any, ...]:
+        return None, *ctx.started.take_gradients(ctx)
+
+
+class _Wait(torch.autograd.Function):
+    """Connects the output of :class:`_Start` to the results, and starts sending in backward."""
+
+    @staticmethod
+    def forward(
+        ctx: Any,
+        position: ChainPosition,
+        _token: Tensor,
+        state: tuple[_Started, Backward, list[Tensor]],
+        start_output: Tensor,
+    ) -> Any:
+        ctx.started, ctx.backward_pass, results = state
+        ctx.start_node = start_output.grad_fn
+        return ctx.backward_pass.record_forward(ctx, position, results)
+
+    @staticmethod
+    def backward(ctx: Any, _: Tensor | None, *grad_outputs: Tensor | None) -> tuple[Any, ...]:
+        (token,) = ctx.chain_position.begin_backward(ctx)
+        started = ctx.started
+        started.expect_gradients(ctx.backward_pass.start(token, grad_outputs))
+        grad_start = None
+        if not will_run_backward(ctx.start_node):
+            has_gradient = any(x is not None for x in started.take_gradients(ctx))
+            if has_gradient and ctx.start_node is None:
+                # The graph of the inputs was freed before the wait. This gradient makes the hook
+                # from prepare_inputs raise an error.
+                grad_start = empty_output(started.call.device)
+        return None, None, None, grad_start
+
+
+class _Unwaited:
+    """Takes the place of a wait that has not come by the next ``join``.
+
+    A peer that has waited, if only to log the result, runs the backward exchange, so this rank must
+    too. This rank runs the exchange even if its handle is gone, because the handle's lifetime may
+    depend on the garbage collector. The node is not connected to the inputs, whose graph a later
+    wait may need.
+
+    Attributes:
+        is_joined: Whether a ``join`` has come before the wait.
+    """
+
+    def __init__(self, started: _Started) -> None:
+        self.is_joined = False
+        self.call = call = started.call
+        self._started = started
+        self._others: dict[int, Recordable] = {}
+        # Without envelopes, an absent gradient could not be told from a lost gradient.
+        if call.endpoint.settings.is_chained and call.has_envelopes and not inside_backward():
+            self._others = call.communicator.order.open_chain().unwaited
+            # The previous exchange is verified by now. If it is constant, it needs no join.
+            previous = next(reversed(self._others.values()), None)
+            if previous is not None:
+                previous.cancel_if_constant()
+            self._others[started.label.number] = self
+
+    def cancel(self) -> None:
+        """Record nothing at the next ``join``."""
+        self._others.pop(self._started.label.number, None)
+
+    def cancel_if_constant(self) -> None:
+        """Call :meth:`cancel` if the exchange has no backward."""
+        if self._started.flow().is_constant:
+            self.cancel()
+
+    def record(self) -> None:
+        """Put a node on the token chain."""
+        self.is_joined = True
+        apply_ordered(_UnwaitedNode, self.call.communicator, self, [])
+
+    def start_backward(self, token: Tensor) -> None:
+        """Tell the peers that this rank has no gradients, while the backward pass goes on."""
+        call = self.call
+        started = self._started
+        call.communicator.verify_latest()
+        flow = started.flow()
+        if flow.is_constant:
+            return
+        # With ties, no input equals these results. The shares of absent gradients do not matter.
+        zero = torch.zeros((), device=call.device)
+        inputs = [zero.expand(spec.shape) for spec in call.sent]
+        results = [zero + 1] * len(inputs)
+        backward = Backward(call, started.label, started.offer, flow, inputs, results)
+        wait = backward.start(token, [None] * len(call.expected))
+        after_backward(lambda: self._reject_gradients(wait()))
+
+    def _reject_gradients(self, gradients: Gradients) -> None:
+        if any(gradient is not None for gradient in gradients):
+            raise rank_error(
+                self.call.communicator,
+                str(self._started.label),
+                "the loss of another rank uses the result, but this rank has not waited for it",
+                "call wait() on all ranks before the loss is joined",
+                kind=ExchangeError,
+            )
+
+
+class _UnwaitedNode(torch.autograd.Function):
+    """Runs the backward of an exchange whose results this rank does not have."""
+
+    @staticmethod
+    def forward(ctx: Any, position: ChainPosition, _: Tensor, unwaited: _Unwaited) -> Any:
+        ctx.unwaited = unwaited
+        device = position.backward_device(unwaited.call.device)
+        return position.finish_forward(ctx, [empty_output(device)])
+
+    @staticmethod
+    def backward(ctx: Any, *_: Tensor | None) -> tuple[None, ...]:
+        (token,) = ctx.chain_position.begin_backward(ctx)
+        ctx.unwaited.start_backward(token)
+        return None, None, None

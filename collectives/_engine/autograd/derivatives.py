@@ -1,0 +1,81 @@
+"""Prepares gradients and tangents for sending, and matches what arrives to the tensors."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import torch
+from torch import Tensor
+
+from ..._protocol.messages import differentiable
+from ..._utils.reporting import rank_error
+from ..._utils.torch_internals import transforms_active
+from ..arguments import have_storage
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from ..._protocol.plan import Spec
+    from ..call import Call
+
+
+def share_among_ties(gradient: Tensor | None, matches: Tensor, counts: Tensor) -> Tensor | None:
+    """Return this rank's share of the gradient of a maximum or minimum; see ``Plan.has_ties``."""
+    return None if gradient is None else gradient / counts * matches
+
+
+def to_dense(gradient: Tensor | None) -> Tensor | None:
+    """Make a sparse gradient dense, and return any other gradient unchanged."""
+    if gradient is None or gradient.layout is torch.strided:
+        return gradient
+    return gradient.to_dense()
+
+
+def drop_integers(specs: Sequence[Spec], values: Sequence[Tensor | None]) -> list[Tensor | None]:
+    """Select the gradients or tangents of floating-point and complex tensors, for sending.
+
+    Sparse gradients are made dense, because the receiver knows only their shape and dtype.
+    """
+    pairs = zip(specs, values, strict=True)
+    return [to_dense(x) for spec, x in pairs if differentiable(spec.dtype)]
+
+
+def none_for_integers(
+    specs: Sequence[Spec], values: Sequence[Tensor | None]
+) -> list[Tensor | None]:
+    """Invert :func:`drop_integers` by inserting ``None`` for each non-differentiable tensor."""
+    remaining = iter(values)
+    return [next(remaining) if differentiable(spec.dtype) else None for spec in specs]
+
+
+def zeros_for_absent(
+    device: torch.device, specs: Sequence[Spec], values: Sequence[Tensor | None]
+) -> list[Tensor]:
+    """Replace each absent gradient or tangent with zeros."""
+    return [
+        torch.zeros(spec.shape, dtype=spec.dtype, device=device) if x is None else x
+        for spec, x in zip(specs, values, strict=True)
+    ]
+
+
+def check_not_vectorized(call: Call, values: Sequence[Tensor | None]) -> None:
+    """Reject dense gradients or tangents batched by ``torch.autograd``, which has no vmap rules."""
+    if not have_storage([x for x in values if x is not None]) and not transforms_active():
+        raise rank_error(
+            call.communicator,
+            call.plan.operation,
+            "vectorize=True and is_grads_batched=True are not supported",
+            "omit the option, or use torch.func.jacrev",
+        )
+
+
+def send_tangents(
+    call: Call,
+    tangents: Sequence[Tensor | None],
+    run: Callable[[Call, Sequence[Tensor]], Sequence[Tensor]],
+) -> list[Tensor | None]:
+    """Send the tangents of the inputs along the same plan, and return the outputs' tangents."""
+    tangents = drop_integers(call.sent, tangents)
+    check_not_vectorized(call, tangents)
+    filled = zeros_for_absent(call.device, call.tangent.sent, tangents)
+    return none_for_integers(call.expected, run(call.tangent, filled))

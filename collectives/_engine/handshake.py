@@ -1,0 +1,198 @@
+"""Trades the envelopes of one exchange with its peers, and bounds all waits for these peers.
+
+An envelope says which call its sender is in, and holds the payload if that is small and on the CPU
+(see ``_protocol/envelope.py``). A neighbor operation trades one envelope with each peer. The ranks
+of a native collective agree in several rounds (see ``agreement.py``).
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from io import SEEK_END, BytesIO
+from time import monotonic
+from typing import TYPE_CHECKING
+
+import torch
+
+from .._network.progress import Wait
+from .._protocol.description import Label, Moment
+from .._protocol.envelope import NO_FORWARD, REPEATED, encode_moment, make_key
+from .._protocol.transport import memory_of
+from .._utils.call_site import find_call_site
+from .._utils.torch_internals import inside_backward, inside_checkpoint, inside_reentrant_checkpoint
+from .gradient_flow import NO_GRAD, loses_gradient, lost_gradient
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping, Sequence
+
+    from torch import Tensor
+
+    from .._protocol.envelope import Route
+    from .call import Call
+
+# _label_forward, the constructors of Handshake and Request, run or start, and two callers above.
+_OWN_FRAMES = 6
+
+
+class Handshake:
+    """What one run of a call tells its peers, and what it has heard from them.
+
+    Args:
+        call: The exchange.
+        forward: The forward exchange, if this exchange returns its gradients.
+        timeout: The seconds for which the host may be blocked in this exchange.
+        is_async: Whether the exchange returns to its caller before it is complete.
+
+    Attributes:
+        label: Identifies the exchange in error messages, and to its backward exchange.
+        started: The ``time.monotonic()`` value at which the exchange has started.
+        since: The value from which the timeout counts.
+        due: For each peer that has yet to answer, the route, key and bits of this rank's envelope.
+        received_bits: The bits of each peer whose envelope has passed the check. A native
+            collective ends with one entry, which has the merged bits of all ranks.
+    """
+
+    def __init__(self, call: Call, forward: Label | None, timeout: float, *, is_async: bool) -> None:
+        self._call = call
+        self.is_async = is_async
+        self.timeout = timeout
+        self.started = self.since = monotonic()
+        self.due: dict[int, tuple[Route, bytes, int]] = {}
+        self.received_bits: dict[int, int] = {}
+
+        if forward is None:
+            label = _label_forward(call, is_async=is_async)
+            self._moment, self._step = encode_moment(label.moment)
+            self._forward_numbers = call.communicator.step.backward_of  # A BackwardScope sets this.
+            self._pass_kind = _pass_kind_in_backward(call) if inside_backward() else NO_FORWARD
+        else:
+            label = _label_backward(call, forward)
+            self._moment, _ = encode_moment(label.moment)
+            self._step = 0  # The forward exchange has compared the step.
+            self._forward_numbers = forward.sequence_numbers
+            self._pass_kind = NO_FORWARD
+        self.label = call.communicator.progress.latest = label
+
+    @property
+    def deadline(self) -> float:
+        """The ``time.monotonic()`` value at which a wait for a peer gives up."""
+        return self.since + self.timeout
+
+    def send(
+        self, routes: Iterable[Route], bits: Mapping[int, int], inputs: Sequence[Tensor] = ()
+    ) -> None:
+        """Send an envelope along each route, with the bits for its peer and the small inputs."""
+        label = self.label
+        connection = self._call.communicator.connection
+        last_sent = connection.progress.last_sent
+        for route in routes:
+            peer = route.peer
+            number = label.sequence_numbers[peer] = last_sent[peer] = last_sent.get(peer, 0) + 1
+            if number == 1:  # In a large group, a pair connects at its first envelope.
+                self.begin_wait(peer, is_connecting=True)
+                connection.host_transport.connect(peer, self.deadline)
+                connection.progress.wait = None
+            key = make_key(self._forward_numbers.get(peer, self._pass_kind), number, self._step)
+            header = route.header(key, label.number, self._moment, bits[peer])
+            inline = list(map(inputs.__getitem__, route.outgoing.inline))
+            connection.host_transport.send_envelope(
+                peer, header, inline, label, is_async=self.is_async
+            )
+            self.due[peer] = route, key, bits[peer]
+
+    def receive(self, results: Sequence[Tensor] = ()) -> None:
+        """Wait for the envelopes that are due, verify them, and copy their tensors to the results.
+
+        Raises:
+            ExchangeMismatch: A peer is in a different call.
+        """
+        call = self._call
+        label = self.label
+        connection = call.communicator.connection
+        host = connection.host_transport
+        for peer in host.waiting_order(list(self.due)):
+            self.begin_wait(peer)
+            since = monotonic()
+            envelope = host.receive_envelope(peer, self.since + self.timeout, label)
+            call.statistics.waited_by_peer[connection.global_ranks[peer]] += monotonic() - since
+            self._accept(peer, envelope, results)
+
+        # The watchdog needs these numbers to prove that a wait can never end.
+        connection.progress.wait = None
+        connection.progress.last_matched.update(label.sequence_numbers)
+        if not call.is_backward:
+            call.endpoint.sequence_numbers.update(label.sequence_numbers)
+
+    def receive_after_failure(self) -> None:
+        """Verify those of the due envelopes that the peers have sent before they gave up."""
+        connection = self._call.communicator.connection
+        connection.wait_for_confirmations(list(self.due))
+        for peer in list(self.due):
+            with suppress(RuntimeError, OSError):
+                self._accept(peer, connection.host_transport.receive_envelope(peer, 0, self.label))
+
+    def _accept(self, peer: int, envelope: bytes, results: Sequence[Tensor] = ()) -> None:
+        call = self._call
+        route, key, own_bits = self.due.pop(peer)
+        bits = route.verify(envelope, key, self.label)
+        # A native collective compares the grad modes only after its last round.
+        if not call.is_backward and not call.plan.native and loses_gradient(bits | own_bits):
+            here, there = f"rank {call.communicator.rank}", f"rank {peer}"
+            if bits & NO_GRAD:
+                raise lost_gradient(call.plan, bits, debtor=there, creditor=here)
+            raise lost_gradient(call.plan, own_bits, debtor=here, creditor=there)
+        self.received_bits[peer] = bits
+        if route.inline_bytes:
+            data = BytesIO(envelope)
+            data.seek(-route.inline_bytes, SEEK_END)
+            for j in route.incoming.inline:
+                data.readinto(memory_of(results[j]))
+
+    def begin_wait(self, peer: int, *, payload: bool = False, is_connecting: bool = False) -> None:
+        """Record what this rank is blocked on, for the watchdog."""
+        number = self.label.sequence_numbers[peer]
+        previous = self._call.endpoint.sequence_numbers.get(peer, 0)
+        self._call.communicator.progress.wait = Wait(
+            self.label, self.since, peer, number, payload, previous, self.timeout, is_connecting
+        )
+
+    def merge_bits(self, bits: int) -> None:
+        """Replace the bits of the peers with those of all ranks, as if one peer had sent them."""
+        any_peer = next(iter(self.received_bits))
+        self.received_bits = {any_peer: bits}
+
+    def discount(self, seconds: float) -> None:
+        """Leave the time in which an asynchronous exchange has not blocked out of its timeout."""
+        self.since += seconds
+
+
+def _label_forward(call: Call, *, is_async: bool) -> Label:
+    """Number an exchange, and note its step and the line that has called it."""
+    communicator = call.communicator
+    unjoined = communicator.order.has_unjoined
+    step = call.endpoint.read_step() + communicator.step.numbers
+    moment = Moment(step, communicator.step.iteration, unjoined, is_async=is_async)
+    number = communicator.progress.count = communicator.progress.count + 1
+    # Sending an envelope to a peer adds its sequence number.
+    return Label(number, call.description, find_call_site(_OWN_FRAMES), {}, moment)
+
+
+def _label_backward(call: Call, forward: Label) -> Label:
+    """Take the number, the step and the line of the forward exchange."""
+    order = call.communicator.order
+    number, _, call_site, _, (step, iteration, _, _, was_async) = forward
+    moment = Moment(step, iteration, order.has_unjoined, number in order.left_behind, was_async)
+    # The autograd thread of a device has no frames of the user's code.
+    return Label(number, call.description, call_site or find_call_site(), {}, moment)
+
+
+def _pass_kind_in_backward(call: Call) -> int:
+    """Return ``REPEATED`` if a checkpoint repeats the exchange, so that no new exchange matches."""
+    if call.is_backward:
+        return NO_FORWARD
+    # This is a forward exchange during a backward pass, so it is in a checkpoint or in a hook.
+    if call.grad or torch.is_grad_enabled():
+        return REPEATED
+    if inside_checkpoint() or inside_reentrant_checkpoint():
+        return REPEATED
+    return NO_FORWARD  # A hook may make a call that another rank makes after its backward pass.
