@@ -52,7 +52,9 @@ class Handshake:
             collective ends with one entry, which has the merged bits of all ranks.
     """
 
-    def __init__(self, call: Call, forward: Label | None, timeout: float, *, is_async: bool) -> None:
+    def __init__(
+        self, call: Call, forward: Label | None, timeout: float, *, is_async: bool
+    ) -> None:
         self._call = call
         self.is_async = is_async
         self.timeout = timeout

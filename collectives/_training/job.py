@@ -118,8 +118,11 @@ class Job:
         """Tell the other ranks of every process group that ``exception`` is ending this process.
 
         Their exchanges raise ``PeerLost``. After a ``SystemExit``, only those that wait for this
-        rank do. This process cannot exchange afterward. The group is not destroyed, because that
-        could block while other ranks are still in a collective.
+        rank do, and the asynchronous calls of this rank are delivered first. With an error status,
+        that delivery may take three seconds at most.
+
+        This process cannot exchange afterward. The group is not destroyed, because that could block
+        while other ranks are still in a collective.
         """
         self._group = None
         registry.leave_all(*describe_departure(exception))
