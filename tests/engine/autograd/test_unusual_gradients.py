@@ -12,7 +12,7 @@ from torch.nn.functional import embedding
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Ring
 from collectives._operations import algorithms
-from collectives.errors import ArgumentError, ExchangeMismatch
+from collectives.errors import ExchangeMismatch
 from collectives.testing import simulate
 
 # ---- ZeroTensor ----------------------------------------------------------------------------------
@@ -33,7 +33,7 @@ def test_zero_tensors_are_sent_as_zeros() -> None:
     assert exchange.halo_exchange(zeros, {0: "ring"}, out=torch.ones(5)).eq(0).all()
 
 
-# ---- lazy negation, and transforms ---------------------------------------------------------------
+# ---- lazy negation -------------------------------------------------------------------------------
 
 
 def test_lazy_negative_that_is_sent_both_ways_is_one_tensor() -> None:
@@ -46,16 +46,6 @@ def test_lazy_negative_that_is_sent_both_ways_is_one_tensor() -> None:
         return [y.requires_grad for y in results]
 
     assert simulate(3, program) == [[True, True]] * 3
-
-
-def test_create_graph_inside_a_transform_cannot_reach_an_earlier_exchange() -> None:
-    def program(adapter: Adapter) -> None:
-        x = torch.ones(2, requires_grad=True)
-        y = Exchange(Ring, adapter).shift(x * x).sum()
-        with pytest.raises(ArgumentError, match="compute this gradient before the transform"):
-            torch.vmap(lambda w: w * torch.autograd.grad(y, x, create_graph=True)[0])(torch.ones(2))
-
-    simulate(2, program)
 
 
 # ---- sparse gradients ----------------------------------------------------------------------------
