@@ -25,7 +25,7 @@ from .machine import describe_gpu_machine
 GPU_PARTS = ["exchange", "halos", "losses", "context", "domain", "safeguards"]
 # "latency" comes first, because it forks this process, which must not have started threads.
 TIMED_PARTS = ["latency", "step", "jitter", "functional", *GPU_PARTS, "samples"]
-COUNTED_PARTS = ["scale", "host"]  # Their results do not depend on the machine.
+COUNTED_PARTS = ["bytecodes", "scale", "host"]  # Their results do not depend on the machine.
 
 
 def main() -> None:
