@@ -109,7 +109,7 @@ def exchange_job() -> list[Entry]:
     def step() -> None:
         y = x * 2
         from_left, from_right = ring.exchange(to_left=y, to_right=y)
-        ring.join((from_left * from_right).sum()).backward()  # type: ignore[no-untyped-call]
+        ring.join((from_left * from_right).sum()).backward()
 
     return record(step)
 
@@ -117,7 +117,7 @@ def exchange_job() -> list[Entry]:
 def collective_job(collective: Callable[[torch.Tensor], torch.Tensor]) -> list[Entry]:
     """Record both passes of a function of ``functional``."""
     x = torch.ones(128, requires_grad=True)
-    return record(lambda: collective(x * 2).sum().backward())  # type: ignore[no-untyped-call]
+    return record(lambda: collective(x * 2).sum().backward())
 
 
 def trainer_job() -> list[Entry]:

@@ -85,10 +85,10 @@ class AsyncRequest(Request):
             communicator.progress.last_matched.update(self.handshake.label.sequence_numbers)
             communicator.verify_later(self._verify_late)
 
-    def _verify(self) -> None:
+    def _receive_envelopes(self) -> None:
         host = self._call.communicator.connection.host_transport
         if self._call.device.type != "cpu" or not host.may_verify_late():
-            super()._verify()
+            super()._receive_envelopes()
 
     def _verify_late(self) -> None:
         self.resume(lambda: self.handshake.receive(self.results))

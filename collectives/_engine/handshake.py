@@ -35,7 +35,7 @@ _OWN_FRAMES = 6
 
 
 class Handshake:
-    """What one run of a call tells its peers, and what it has heard from them.
+    """What one run of a call tells its peers, what it has heard, and how long it waits for them.
 
     Args:
         call: The exchange.
@@ -115,7 +115,7 @@ class Handshake:
         for peer in host.waiting_order(list(self.due)):
             self.begin_wait(peer)
             since = monotonic()
-            envelope = host.receive_envelope(peer, self.since + self.timeout, label)
+            envelope = host.receive_envelope(peer, self.deadline, label)
             call.statistics.waited_by_peer[connection.global_ranks[peer]] += monotonic() - since
             self._accept(peer, envelope, results)
 
