@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from functools import partial
 from time import monotonic
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 from .._network.transports.device import DeviceTransport
 from .buffers import make_messages, unpack_messages
@@ -65,8 +65,8 @@ class Payloads:
         if not plan.native:
             self._post_messages(self._unposted)
             return
-        assert isinstance(self._transport, DeviceTransport)
-        post = partial(self._transport.post_collective, plan, self._inputs, self._results)
+        transport = cast("DeviceTransport", self._transport)
+        post = partial(transport.post_collective, plan, self._inputs, self._results)
         self._call_transport(post, self._handshake.deadline)
 
     def _post_messages(self, messages: Sequence[Message]) -> None:

@@ -122,6 +122,8 @@ REFUSED: dict[str, Call] = {
     "real tensor": lambda e, x: e.all_reduce([x, REAL]),
     "real tensor in the other direction": lambda e, x: e.exchange(to_left=x, to_right=REAL),
     "no rows": lambda e, x: e.all_gather(x[:0]),
+    "no rows for a neighbor": lambda e, x: e.shift(x[:0]),
+    "no rows for all neighbors": lambda e, x: e.neighbor_all_gather(x[:0]),
     "async permute": lambda e, x: e.permute(x, [(0, 1)], async_op=True),
     "documents": lambda e, x: attend(e, x, document_ids=REAL),
     "gossip": lambda e, x: e.gossip_([x]),
