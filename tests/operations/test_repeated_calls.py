@@ -10,6 +10,7 @@ import re
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, nullcontext
+from datetime import timedelta
 from functools import cache, partial
 from itertools import product
 from typing import Any, NamedTuple
@@ -21,9 +22,11 @@ from torch import Tensor
 from torch.testing import assert_close
 from torch.testing._internal.two_tensor import TwoTensor
 from torch.utils._pytree import tree_flatten, tree_leaves, tree_map
+from torch.utils.checkpoint import checkpoint
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Mesh, Pending, Ring, Schedule, functional
+from collectives._utils.torch_internals import set_group_timeout
 from collectives.errors import CollectivesError, ExchangeClosed, ExchangeMismatch, ExchangeTimeout
 from collectives.nn import ring_attention, scan_states
 from collectives.testing import simulate
@@ -535,6 +538,28 @@ def test_another_pytree(name: str) -> None:
         check_both_orders(2, entry.topology, (entry.call, one), (entry.call, other), label)
 
 
+def second_derivatives(adapter: Adapter, entry: Entry, powers: list[int]) -> list[float]:
+    """Return the result for the last power. For a power of 1, the gradients are constants."""
+    exchange = Exchange(entry.topology, adapter)
+    for power in powers:
+        x = PLAIN.tensor(exchange.rank)
+        results = tensors_of(waited(entry.call(exchange, x)))
+        loss = loss_of([y if power == 1 else y**power for y in results], exchange.rank)
+        (gradient,) = exchange.grad(loss + x.sum(), [x], create_graph=True)
+        exchange.join((gradient * x).sum()).backward()
+    assert x.grad is not None
+    return x.grad.flatten().tolist()
+
+
+@pytest.mark.parametrize(
+    "name", ["shift", "shift, async", "halo_exchange", "all_gather", "all_reduce", "all_to_all"]
+)
+def test_another_loss_in_a_second_derivative(name: str) -> None:
+    for earlier, power in [(1, 3), (3, 1)]:
+        first = simulate(2, second_derivatives, ENTRIES[name], [power])
+        assert simulate(2, second_derivatives, ENTRIES[name], [earlier, power]) == first
+
+
 # ---- results and gradients own their memory ------------------------------------------------------
 
 
@@ -623,6 +648,24 @@ def test_results_and_gradients_own_their_memory_on_real_ranks(
     use_transport(transport, monkeypatch)
     for name in ENTRIES:
         check_memory(RawDDPAdapter(), name)
+
+
+@pytest.mark.parametrize("size", [1, 2])
+@pytest.mark.parametrize(
+    "name", ["shift", "shift, discovering", "shift, async", "all_gather", "broadcast"]
+)
+def test_received_python_values_can_be_changed(name: str, size: int) -> None:
+    def program(adapter: Adapter) -> None:
+        ring = Exchange(Ring, adapter)
+        tree = {"x": torch.ones(2), "names": ["a", "b"]}
+        seen = []
+        for _ in range(3):
+            names = waited(ENTRIES[name].call(ring, tree))["names"]
+            seen.append(list(names))
+            names.append("c")
+        assert seen == [seen[0]] * 3
+
+    simulate(size, program)
 
 
 # ---- equal calls in flight -----------------------------------------------------------------------
@@ -740,7 +783,10 @@ def first_line(message: str) -> str:
     return message.partition("\n")[0]
 
 
-def error_after(steps: int, entry: Entry, mistake: Step, size: int = 2) -> str:
+USUAL = Step()
+
+
+def error_after(steps: int, entry: Entry, mistake: Step, size: int = 2, usual: Step = USUAL) -> str:
     """Return the message, or "", when the last rank makes a mistake after some healthy steps."""
     reached = set()
 
@@ -752,9 +798,9 @@ def error_after(steps: int, entry: Entry, mistake: Step, size: int = 2) -> str:
         if steps:  # All ranks also take the other step, so that the calls of both sides are known.
             mistake.run(exchanges, entry)
         for _ in range(steps):
-            Step().run(exchanges, entry)
+            usual.run(exchanges, entry)
         reached.add(rank)
-        (mistake if rank == size - 1 else Step()).run(exchanges, entry)
+        (mistake if rank == size - 1 else usual).run(exchanges, entry)
 
     try:
         simulate(size, program)
@@ -794,6 +840,36 @@ def test_a_mistake_after_healthy_steps(name: str, mistake: str) -> None:
     """Some operations allow some of these differences. They must then allow them later too."""
     check = partial(error_after, entry=COMMUNICATING[name], mistake=MISTAKES[mistake])
     assert first_line(check(WARM)) == first_line(check(0))
+
+
+@pytest.mark.parametrize("name", ["all_reduce", "reduce_scatter", "functional.all_reduce"])
+def test_a_dtype_that_travels_like_the_usual_dtype(name: str) -> None:
+    """Both ranks send float32, so only their descriptions of the call differ."""
+    usual, mistake = (Step(Input(dtype=dtype)) for dtype in (torch.float32, torch.bfloat16))
+    check = partial(error_after, entry=ENTRIES[name], mistake=mistake, usual=usual)
+    assert first_line(check(WARM)) == first_line(check(0)) != ""
+
+
+@pytest.mark.parametrize("name", ["shift", "shift, async", "all_gather", "halo_exchange"])
+def test_a_reentrant_checkpoint_on_one_rank_after_an_evaluation(name: str) -> None:
+    """The evaluation and the forward pass of such a checkpoint both run under ``no_grad``."""
+
+    def program(adapter: Adapter) -> None:
+        ring = Exchange(Ring, adapter)
+
+        def call(x: Tensor) -> Any:
+            return waited(ENTRIES[name].call(ring, 2 * x))
+
+        x = PLAIN.tensor(ring.rank)
+        with torch.no_grad():
+            call(x)
+        if ring.rank == 0:
+            checkpoint(call, x, use_reentrant=True)
+        else:
+            call(x.detach())
+
+    with pytest.raises(ExchangeMismatch, match="the checkpoints differ"):
+        simulate(2, program)
 
 
 @pytest.mark.sample("exchange", "broadcast", "all_reduce", "halo_exchange")
@@ -956,11 +1032,17 @@ def test_a_closed_exchange_refuses_known_calls(size: int) -> None:
     simulate(size, program)
 
 
+@pytest.mark.parametrize("source", ["argument", "group"])
 @pytest.mark.ranks(2)
-def test_a_known_call_takes_the_timeout_of_its_own_exchange(rank: int) -> None:
-    patient = Exchange(Ring, RawDDPAdapter(), timeout=600)
-    hasty = Exchange(Ring, RawDDPAdapter(), timeout=0.2)
+def test_a_known_call_takes_the_timeout_of_its_own_exchange(source: str, rank: int) -> None:
+    group: Any = dist.new_group(backend="gloo")
+    adapter = RawDDPAdapter(group=group)
+    patient = Exchange(Ring, adapter, timeout=600)
+    hasty = Exchange(Ring, adapter, timeout=0.2 if source == "argument" else None)
     x = torch.ones(2)
+    patient.shift(x)
+    if source == "group":
+        set_group_timeout(group, timedelta(seconds=0.2))
     for _ in range(2 * WARM):
         patient.shift(x)
     if rank == 0:
