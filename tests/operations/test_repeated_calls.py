@@ -497,7 +497,7 @@ def test_another_tensor_matches_single_process(name: str, size: int) -> None:
 
 @pytest.mark.sample(
     "shift-1", "shift-2", "shift, async-2", "shift, discovering-2", "halo_exchange-2",
-    "all_gather-2", "functional.exchange-2", "functional.all_reduce-2",
+    "all_gather-3", "functional.exchange-2", "functional.all_reduce-2",
 )  # fmt: skip
 @pytest.mark.parametrize("size", [1, 2, 3])
 @pytest.mark.parametrize("name", ENTRIES)
