@@ -226,8 +226,9 @@ def check_fill(where: Ranked, plan: Plan, specs: Sequence[Spec], fill: object) -
 def _can_hold(dtype: torch.dtype, number: complex) -> bool:
     try:
         with disable_dispatch_modes():  # FakeTensorMode would leave a wrong answer in the cache.
-            # torch checks for an overflow only if a tensor has several elements.
-            held = torch.full((2,), number, dtype=dtype, device="cpu")[0].item()
+            # torch has other checks for an overflow if a tensor has several elements.
+            torch.full((2,), number, dtype=dtype, device="cpu")
+            held = torch.full((), number, dtype=dtype, device="cpu").item()
     except (RuntimeError, TypeError, OverflowError):
         return False
     if not differentiable(dtype):
