@@ -445,6 +445,9 @@ CUresult cuInit(unsigned) { return CUresult(initialize()); }
 CUresult cuDriverGetVersion(int* version) { return CUresult(give(version, CUDA_VERSION)); }
 CUresult cuCtxGetCurrent(CUcontext* context) { return CUresult(give(context, kAnyHandle)); }
 
+// NVRTC, which compiles kernels such as the complex `neg`, asks for the driver's cache here.
+CUresult cuGetExportTable(const void**, const CUuuid*) { return CUDA_ERROR_NOT_SUPPORTED; }
+
 CUresult cuModuleLoadData(CUmodule* module, const void*) {
   return CUresult(give(module, kAnyHandle));
 }
