@@ -222,7 +222,7 @@ def test_make_fx_does_not_trace_a_dry_run(tracing_mode: Any) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.ranks(2)
+@pytest.mark.ranks(2, timeout=100)
 def test_a_compiled_model_leaves_no_trace(rank: int) -> None:
     exchange = Exchange(Ring, RawDDPAdapter(), timeout=60)
 
