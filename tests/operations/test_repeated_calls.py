@@ -541,11 +541,13 @@ def test_another_pytree(name: str) -> None:
 def second_derivatives(adapter: Adapter, entry: Entry, powers: list[int]) -> list[float]:
     """Return the result for the last power. For a power of 1, the gradients are constants."""
     exchange = Exchange(entry.topology, adapter)
+    x = PLAIN.tensor(exchange.rank)
     for power in powers:
-        x = PLAIN.tensor(exchange.rank)
+        x.grad = None
         results = tensors_of(waited(entry.call(exchange, x)))
         loss = loss_of([y if power == 1 else y**power for y in results], exchange.rank)
         (gradient,) = exchange.grad(loss + x.sum(), [x], create_graph=True)
+        assert gradient is not None
         exchange.join((gradient * x).sum()).backward()
     assert x.grad is not None
     return x.grad.flatten().tolist()
