@@ -6,7 +6,7 @@ to the next exchange. So at most one exchange is unverified, and nobody has seen
 
 from __future__ import annotations
 
-from time import monotonic
+import time
 from typing import TYPE_CHECKING
 
 import torch
@@ -58,14 +58,14 @@ class AsyncRequest(Request):
         super().__init__(call, tensors, fill, bits, forward)
         self._stream = current_stream(call.device)
         self._is_captured = is_capturing()
-        self._paused_at = monotonic()
+        self._paused_at = time.monotonic()
         self._is_finished = False
         self._has_failed = False
 
     def resume(self, stage: Callable[[], None]) -> None:
         """Run a stage. The time since the previous stage does not count toward the timeout."""
         progress = self._call.communicator.progress
-        self.handshake.discount(monotonic() - self._paused_at)
+        self.handshake.discount(time.monotonic() - self._paused_at)
         try:
             progress.busy_with = self.handshake.label
             stage()
@@ -74,7 +74,7 @@ class AsyncRequest(Request):
             self.fail(error)
         finally:
             progress.busy_with = None
-        self._paused_at = monotonic()
+        self._paused_at = time.monotonic()
 
     def post(self) -> None:
         """Post the messages, if possible without waiting for the envelopes of the peers."""

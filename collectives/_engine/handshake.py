@@ -7,9 +7,9 @@ of a native collective agree in several rounds (see ``agreement.py``).
 
 from __future__ import annotations
 
+import time
 from contextlib import suppress
 from io import SEEK_END, BytesIO
-from time import monotonic
 from typing import TYPE_CHECKING
 
 import torch
@@ -58,7 +58,7 @@ class Handshake:
         self._call = call
         self.is_async = is_async
         self.timeout = timeout
-        self.started = self.since = monotonic()
+        self.started = self.since = time.monotonic()
         self.due: dict[int, tuple[Route, bytes, int]] = {}
         self.received_bits: dict[int, int] = {}
 
@@ -114,9 +114,11 @@ class Handshake:
         host = connection.host_transport
         for peer in host.waiting_order(list(self.due)):
             self.begin_wait(peer)
-            since = monotonic()
+            since = time.monotonic()
             envelope = host.receive_envelope(peer, self.deadline, label)
-            call.statistics.waited_by_peer[connection.global_ranks[peer]] += monotonic() - since
+            call.statistics.waited_by_peer[connection.global_ranks[peer]] += (
+                time.monotonic() - since
+            )
             self._accept(peer, envelope, results)
 
         # The watchdog needs these numbers to prove that a wait can never end.

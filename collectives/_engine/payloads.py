@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+import time
 from contextlib import suppress
 from functools import partial
-from time import monotonic
 from typing import TYPE_CHECKING, cast
 
 from .._network.transports.device import DeviceTransport
@@ -114,4 +114,4 @@ class Payloads:
         if messages:
             post = partial(self._transport.post_last, messages, self._call.plan.ranks)
             with suppress(RuntimeError):
-                self._call_transport(post, monotonic() + _LAST_POST_TIMEOUT)
+                self._call_transport(post, time.monotonic() + _LAST_POST_TIMEOUT)
