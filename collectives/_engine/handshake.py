@@ -116,9 +116,8 @@ class Handshake:
             self.begin_wait(peer)
             since = time.monotonic()
             envelope = host.receive_envelope(peer, self.deadline, label)
-            call.statistics.waited_by_peer[connection.global_ranks[peer]] += (
-                time.monotonic() - since
-            )
+            waited = time.monotonic() - since
+            call.statistics.waited_by_peer[connection.global_ranks[peer]] += waited
             self._accept(peer, envelope, results)
 
         # The watchdog needs these numbers to prove that a wait can never end.
