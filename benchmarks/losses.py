@@ -12,7 +12,6 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.distributed.nn.functional import all_gather
 from torch.nn.functional import cross_entropy, logsigmoid, normalize
-from torch.utils.checkpoint import checkpoint
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring
@@ -96,8 +95,6 @@ def measure_memory(global_batch_size: int) -> float:
         torch.autograd.grad(cast("Tensor", value), [image, text])
 
     step(rows=8)  # Connect the ranks.
-    # The first checkpoint imports Dynamo, whose memory is not that of the loss.
-    checkpoint(torch.neg, image[:1], use_reentrant=False)
     return measure_cost(partial(step, batch_size)).memory
 
 

@@ -1,0 +1,310 @@
+"""Sums over a rank's rows of the logits of a contrastive loss. Nothing here communicates.
+
+Large logits are computed in tiles of a few columns, which the backward pass recomputes. A tile has
+all rows, so only the gradient of the rows is a sum over the tiles, and a rank has few rows.
+
+For example, rank 1 holds the pairs 2 to 4 of five, and there is one hard negative. Each ``+`` marks
+the *own* logit of a pair, which lies on the diagonal that starts at the rank's offset of 2::
+
+                tile 0    tile 1
+                0 1 2     3 4 negative
+    image 2     . . +     . . .
+    image 3     . . .     + . .
+    image 4     . . .     . + .
+
+On a GPU, one pass over a tile takes as long as its matrix multiplication. The gradients of the
+logits, or *slopes*, are therefore written by hand, which saves passes. Both passes consist of
+differentiable operations. So double backward works, and ``torch.func``, forward-mode AD and an
+exported program can differentiate the forward pass by themselves.
+"""
+
+from __future__ import annotations
+
+from functools import reduce
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import torch
+from torch import Tensor
+from torch.nn.functional import pad, softplus
+
+from .._utils.compiler import disable_compile, is_tracing
+from .._utils.precision import upcast, without_autocast
+from .._utils.torch_internals import dispatch_modes_active, forward_ad_active, transforms_active
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+_LOGITS_PER_TILE = 2**24  # These take 64 MiB in float32.
+_MIN_COLUMNS_PER_TILE = 128  # Each tile reads all rows, so narrower ones would be slow.
+_SOFTPLUS_THRESHOLD = 40  # Above this, softplus(x) equals x even in float64.
+
+
+class Logits(NamedTuple):
+    """The matrix ``rows @ columns.T``, or a tile of that matrix, which is computed on demand.
+
+    Attributes:
+        labels: The labels of the global batch, which belong to the first columns of the matrix.
+        offset: The column of the matrix that holds the own logit of the first row.
+        start: The column of the matrix at which the tile starts.
+    """
+
+    rows: Tensor
+    columns: Tensor
+    labels: Tensor | None
+    offset: int
+    start: int = 0
+
+    def tiles(self) -> list[Logits]:
+        """Return at least one tile."""
+        width = max(_LOGITS_PER_TILE // max(len(self.rows), 1), _MIN_COLUMNS_PER_TILE)
+        parts = enumerate(self.columns.split(width))
+        return [self._replace(columns=part, start=index * width) for index, part in parts]
+
+    def compute(self) -> Tensor:
+        """Return a new tensor, which may be modified in place."""
+        product = self.rows @ self.columns.T
+        # A selective checkpoint may save the product, and then forbids changing it.
+        return product.clone() if not is_tracing() and dispatch_modes_active() else product
+
+    def own(self, x: Tensor) -> Tensor:
+        """Return a view of the elements of ``x`` that are in the place of own logits."""
+        return x.diagonal(self.offset - self.start)
+
+    def of_columns(self, x: Tensor) -> Tensor:
+        """Given one value for each column of the matrix, return those of the tile."""
+        return x[self.start : self.start + len(self.columns)]
+
+    def other_positives(self, labels: Tensor) -> Tensor:
+        """Return where the row and the column are different pairs with the same label."""
+        mask = labels.narrow(0, self.offset, len(self.rows))[:, None] == self.of_columns(labels)
+        self.own(mask).fill_(0)
+        num_negatives = len(self.columns) - mask.size(1)
+        return pad(mask, (0, num_negatives))
+
+
+def _is_transformed() -> bool:
+    """Return whether the forward pass must be differentiable without a hand-written backward."""
+    return transforms_active() or forward_ad_active() or is_tracing()
+
+
+def _backpropagate(
+    ctx: Any, logits: Logits, find_slopes: Callable[[Logits], Tensor]
+) -> tuple[Tensor | None, Tensor | None]:
+    """Return the gradients of the rows and of the columns, unless they are frozen."""
+    grad_rows = None
+    grad_columns = []
+    with without_autocast(logits.rows):
+        for tile in logits.tiles():
+            slopes = find_slopes(tile).to(tile.rows.dtype)
+            if ctx.needs_input_grad[0]:
+                part = slopes @ tile.columns
+                grad_rows = part if grad_rows is None else upcast(grad_rows).add_(part)
+            if ctx.needs_input_grad[1]:
+                grad_columns.append(slopes.T @ tile.rows)
+            del slopes  # The next tile reuses the memory.
+    if len(grad_columns) > 1:
+        return grad_rows, torch.cat(grad_columns)
+    return grad_rows, next(iter(grad_columns), None)
+
+
+# ---- Softmax -------------------------------------------------------------------------------------
+
+
+class SoftmaxSums(NamedTuple):
+    """What the softmax loss needs to know about the logits. No sum includes an own logit.
+
+    The sum of the exponentials in a row or column is ``total * exp(maximum)``. The maxima only
+    prevent an overflow, so they need no gradient.
+
+    Attributes:
+        own: The own logits.
+        positives: The sum of the other positives in each column. It is empty without labels.
+    """
+
+    row_maxima: Tensor
+    column_maxima: Tensor
+    row_totals: Tensor
+    column_totals: Tensor
+    own: Tensor
+    positives: Tensor
+
+    def append(self, tile: SoftmaxSums) -> SoftmaxSums:
+        """Return the sums that also cover the next tile."""
+        row_maxima = torch.maximum(self.row_maxima, tile.row_maxima)
+        first, second = (rescale(x.row_totals, x.row_maxima, row_maxima) for x in (self, tile))
+        return SoftmaxSums(
+            row_maxima=row_maxima,
+            column_maxima=torch.cat([self.column_maxima, tile.column_maxima]),
+            row_totals=first + second,
+            column_totals=torch.cat([self.column_totals, tile.column_totals]),
+            own=torch.cat([self.own, tile.own]),
+            positives=torch.cat([self.positives, tile.positives]),
+        )
+
+
+def rescale(totals: Tensor, maxima: Tensor, larger_maxima: Tensor) -> Tensor:
+    """Return the totals that stand for the same sums of exponentials with other maxima."""
+    return totals * (upcast(maxima) - larger_maxima).exp()
+
+
+def softmax_sums(logits: Logits, num_columns: int) -> SoftmaxSums:
+    """Return the sums of all rows, and those of the first ``num_columns`` columns."""
+    with without_autocast(logits.rows):
+        if _is_transformed():
+            return _sum_softmax(logits, num_columns)[0]
+        return SoftmaxSums(*_Softmax.apply(*logits, num_columns))  # type: ignore[no-untyped-call]
+
+
+def _sum_softmax(logits: Logits, num_columns: int) -> tuple[SoftmaxSums, tuple[Tensor, ...]]:
+    """Return the sums and, if there is only one tile, its exponentials."""
+    tiles = logits.tiles()
+    if len(tiles) == 1:
+        return _sum_softmax_tile(logits, num_columns)
+    parts = (_sum_softmax_tile(tile, num_columns)[0] for tile in tiles)
+    return reduce(SoftmaxSums.append, parts), ()
+
+
+def _sum_softmax_tile(tile: Logits, num_columns: int) -> tuple[SoftmaxSums, tuple[Tensor, ...]]:
+    x = tile.compute()
+    dtype = torch.promote_types(x.dtype, torch.float32)
+    own = tile.own(x).to(dtype, copy=True)
+    positives = own.new_empty(0)
+    if tile.labels is not None:
+        positives = torch.where(tile.other_positives(tile.labels), x, 0).sum(0, dtype=dtype)
+    _hide_own(tile, x)
+    first_columns = x[:, : max(num_columns - tile.start, 0)]
+    maxima = _maxima(x, dim=1), _maxima(first_columns, dim=0)
+    by_row, by_column = _exponentiate(x, *maxima)
+    totals = by_row.sum(1, dtype=dtype), by_column.sum(0, dtype=dtype)
+    return SoftmaxSums(*maxima, *totals, own, positives), (by_row, by_column)
+
+
+def _hide_own(tile: Logits, x: Tensor) -> Tensor:
+    # With -inf, a row that has no other column would give NaN.
+    tile.own(x).fill_(torch.finfo(x.dtype).min)
+    return x
+
+
+def _maxima(x: Tensor, dim: int) -> Tensor:
+    if x.size(dim) == 0:
+        return x.new_full((x.size(1 - dim),), torch.finfo(x.dtype).min)
+    return x.detach().amax(dim)
+
+
+def _exponentiate(x: Tensor, row_maxima: Tensor, column_maxima: Tensor) -> tuple[Tensor, ...]:
+    """Return the exponentials for the rows, which overwrite ``x``, and those for the columns.
+
+    One matrix cannot serve both, because a whole column may be far below the maxima of the rows.
+    """
+    by_column = (x[:, : len(column_maxima)] - column_maxima).exp_()
+    return x.sub_(row_maxima[:, None]).exp_(), by_column
+
+
+class _Softmax(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx: Any, *arguments: Any) -> tuple[Tensor, ...]:
+        *fields, num_columns = arguments
+        logits = Logits(*fields)
+        sums, kept = _sum_softmax(logits, num_columns)
+        ctx.offset = logits.offset
+        ctx.shapes = [x.shape for x in sums[2:]]
+        ctx.save_for_backward(*logits[:3], sums.row_maxima, sums.column_maxima, *kept)
+        ctx.mark_non_differentiable(sums.row_maxima, sums.column_maxima)
+        ctx.set_materialize_grads(False)
+        return tuple(sums)
+
+    @staticmethod
+    @disable_compile
+    def backward(ctx: Any, _: None, __: None, *grads: Tensor | None) -> tuple[Tensor | None, ...]:
+        if all(grad is None for grad in grads):
+            return (None,) * 6
+        rows, columns, labels, row_maxima, column_maxima, *kept = ctx.saved_tensors
+        of_rows, of_columns, of_own, of_positives = (
+            rows.new_zeros(shape) if grad is None else grad
+            for grad, shape in zip(grads, ctx.shapes, strict=True)
+        )
+        # The positives keep their precision, because all of them would be rounded the same way.
+        of_rows, of_columns = of_rows.to(rows.dtype), of_columns.to(rows.dtype)
+
+        def find_slopes(tile: Logits) -> Tensor:
+            if kept and not torch.is_grad_enabled():
+                by_row, by_column = kept
+            else:
+                x = _hide_own(tile, tile.compute())
+                by_row, by_column = _exponentiate(x, row_maxima, tile.of_columns(column_maxima))
+            slopes: Tensor = by_row * of_rows[:, None]
+            slopes.narrow(1, 0, by_column.size(1)).addcmul_(by_column, tile.of_columns(of_columns))
+            if labels is not None:
+                slopes.addcmul_(tile.other_positives(labels), tile.of_columns(of_positives))
+            own = tile.own(slopes)
+            own.copy_(of_own[max(tile.start - tile.offset, 0) :][: len(own)])
+            return slopes
+
+        logits = Logits(rows, columns, labels, ctx.offset)
+        return *_backpropagate(ctx, logits, find_slopes), None, None, None, None
+
+
+# ---- Sigmoid -------------------------------------------------------------------------------------
+
+
+def sigmoid_loss(logits: Logits, bias: Tensor) -> Tensor:
+    """Return the sum of the binary cross-entropies of ``logits + bias``."""
+    bias = bias[None]  # Without a dimension, the bias would be rounded to the dtype of the logits.
+    with without_autocast(logits.rows):
+        if _is_transformed():
+            return _sum_sigmoid(logits, bias)[0]
+        total: Tensor = _Sigmoid.apply(*logits, bias)  # type: ignore[no-untyped-call]
+        return total
+
+
+def _sum_sigmoid(logits: Logits, bias: Tensor) -> tuple[Tensor, Tensor | None]:
+    """Return the loss and, if there is only one tile, its signed logits."""
+    sums = []
+    signed = None
+    for tile in logits.tiles():
+        signed = _negate_positives(tile, tile.compute() + bias)
+        sums.append(softplus(signed, threshold=_SOFTPLUS_THRESHOLD).sum())
+    if len(sums) == 1:
+        return sums[0], signed
+    return torch.stack(sums).sum(), None
+
+
+def _negate_positives(tile: Logits, x: Tensor) -> Tensor:
+    if tile.labels is not None:
+        x = torch.where(tile.other_positives(tile.labels), -x, x)
+    tile.own(x).neg_()
+    return x
+
+
+class _Sigmoid(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx: Any, *arguments: Any) -> Tensor:
+        *fields, bias = arguments
+        logits = Logits(*fields)
+        total, kept = _sum_sigmoid(logits, bias)
+        ctx.offset = logits.offset
+        ctx.save_for_backward(*logits[:3], bias, kept)
+        ctx.set_materialize_grads(False)
+        return total
+
+    @staticmethod
+    @disable_compile
+    def backward(ctx: Any, grad: Tensor | None) -> tuple[Tensor | None, ...]:
+        if grad is None:
+            return (None,) * 6
+        rows, columns, labels, bias, kept = ctx.saved_tensors
+        grad_bias: list[Tensor] = []
+
+        def find_slopes(tile: Logits) -> Tensor:
+            signed = kept
+            if signed is None or torch.is_grad_enabled():
+                signed = _negate_positives(tile, tile.compute() + bias)
+            slopes = torch.ops.aten.softplus_backward(grad, signed, 1, _SOFTPLUS_THRESHOLD)
+            slopes = _negate_positives(tile, slopes)
+            if ctx.needs_input_grad[-1]:
+                grad_bias.append(slopes.sum()[None])
+            return slopes
+
+        logits = Logits(rows, columns, labels, ctx.offset)
+        grad_features = _backpropagate(ctx, logits, find_slopes)
+        return *grad_features, None, None, None, reduce(torch.add, grad_bias) if grad_bias else None
