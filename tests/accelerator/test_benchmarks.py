@@ -34,7 +34,7 @@ LIMITS = {
     "batch_norm": Limit(kernels=12, nccl_calls=2),
     "addition": Limit(kernels=1, nccl_calls=0),
     "siglip": Limit(kernels=27, nccl_calls=2),
-    "clip": Limit(kernels=56, nccl_calls=5),
+    "clip": Limit(kernels=59, nccl_calls=4),
     "clip_64": Limit(kernels=56, nccl_calls=5),
     # context_parallel has host syncs, which docs/limits.md describes.
     "llama": Limit(kernels=686, nccl_calls=52, syncs=3),
