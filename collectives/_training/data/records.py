@@ -1,0 +1,91 @@
+"""Turns many small records into a few long tensors and lists, and back.
+
+Describing and rebuilding a pytree takes some time for each leaf. Records with the same *layout* are
+therefore sent by field, as in Apache Arrow. For example, two records with the keys "box" and "file"
+become::
+
+    (["box", "file"], [{"flat": both boxes in one vector, "shapes": their shapes}, ["a", "b"]])
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, defaultdict
+from collections.abc import Hashable
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from ..._operations.pytrees.flatten import is_value
+from ..._utils.precision import cat
+
+_MAX_ELEMENTS = 2**14  # For a larger tensor, the further copies would cost more than they save.
+_MIN_ROWS = 3  # Fewer records of one layout are sent whole, which is then cheaper.
+
+
+def layout_of(node: Any) -> Hashable:
+    """Return all that decides whether and how a record is sent, or ``None`` to send it whole."""
+    if type(node) is Tensor and node.numel() <= _MAX_ELEMENTS:
+        return node.dtype, node.dim(), node.device, node.layout, node.is_nested
+    if type(node) is np.ndarray and node.size <= _MAX_ELEMENTS:
+        return node.dtype, node.ndim
+    if type(node) is dict and node:
+        fields = tuple(map(layout_of, node.values()))
+        return None if None in fields else (tuple(node), tuple(map(type, node)), fields)
+    return "value" if node is None or is_value(node) else None
+
+
+def pack(rows: list[Any]) -> tuple[list[Any], Tensor | None]:
+    """Return the fields of each layout and, for several layouts, the position of each row."""
+    layouts = list(map(layout_of, rows))
+    counts = Counter(layouts)
+    indices = defaultdict(list)
+    for index, layout in enumerate(layouts):
+        indices[layout if counts[layout] >= _MIN_ROWS else None].append(index)
+    groups = []
+    order = []
+    for layout, selected in indices.items():
+        alike = [rows[index] for index in selected]
+        groups.append(alike if layout is None else _to_fields(alike))
+        order += selected
+    return groups, torch.tensor(order, device="cpu").argsort() if len(groups) > 1 else None
+
+
+def unpack(groups: list[Any], positions: Tensor | None) -> list[Any]:
+    """Invert :func:`pack`. Each tensor of the result has memory of its own."""
+    rows = [row for group in groups for row in _to_rows(group)]
+    return rows if positions is None else [rows[position] for position in positions.tolist()]
+
+
+def _to_fields(rows: list[Any]) -> Any:
+    first = rows[0]
+    if type(first) is dict:
+        return list(first), [_to_fields([row[key] for row in rows]) for key in first]
+    if not isinstance(first, (Tensor, np.ndarray)):
+        return rows
+    vectors: Any = [x.ravel() for x in rows]
+    flat = cat(vectors) if isinstance(first, Tensor) else np.concatenate(vectors)
+    return {"flat": flat, "shapes": np.array([x.shape for x in rows], dtype=np.int64)}
+
+
+def _to_rows(fields: Any) -> list[Any]:
+    match fields:
+        case tuple([keys, columns]):
+            rows = zip(*map(_to_rows, columns), strict=True)
+            return [dict(zip(keys, row, strict=True)) for row in rows]
+        case {"flat": np.ndarray() as flat, "shapes": shapes}:
+            return [x.numpy() for x in _split(torch.from_numpy(flat), shapes.tolist())]
+        case {"flat": flat, "shapes": shapes}:
+            return _split(flat, shapes.tolist())
+        case _:
+            return list(fields)
+
+
+def _split(flat: Tensor, shapes: list[list[int]]) -> list[Tensor]:
+    split: Any = torch.split_with_sizes_copy  # Its annotation describes only the form with out=.
+    pieces = split(flat, list(map(math.prod, shapes)))
+    if len(shapes[0]) == 1:
+        return list(pieces)
+    return list(map(Tensor.resize_, pieces, shapes))
