@@ -56,21 +56,28 @@ LOSSES: dict[str, tuple[Callable[[Exchange], Loss], Loss, Loss, list[float]]] = 
 }
 
 
+def make_inputs(batch_size: int, scalars: list[float]) -> list[Tensor]:
+    """Return images, texts and the scalars, all of which require grad."""
+    features = [normalize(torch.randn(batch_size, 512)).to(dtype()) for _ in range(2)]
+    return [x.to(device()).requires_grad_() for x in (*features, *map(torch.tensor, scalars))]
+
+
+@torch.enable_grad()
+def feature_gradients(inputs: list[Tensor], loss: Loss) -> list[Tensor]:
+    """Compute all gradients. A scalar's gradient is left out, because only its mean must agree."""
+    trained = [x for x in inputs if x.requires_grad]
+    return [grad for grad in torch.autograd.grad(loss(*inputs), trained) if grad.dim() > 0]
+
+
 def loss_job(name: str, batch_size: int) -> Job:
     """Return a job that computes a loss and its gradients."""
     module, baseline, usual, scalars = LOSSES[name]
     if name == "ClipLoss" and not on_gpus():
         baseline = fused.clip_loss
     ours = cache(module)  # A model builds its loss only once.
-    features = [normalize(torch.randn(batch_size, 512)).to(dtype()) for _ in range(2)]
-    inputs = [x.to(device()).requires_grad_() for x in (*features, *map(torch.tensor, scalars))]
-
-    def step(loss: Loss) -> tuple[Tensor, ...]:
-        with torch.enable_grad():
-            return torch.autograd.grad(loss(*inputs), inputs)[:2]
-
+    step = partial(feature_gradients, make_inputs(batch_size, scalars))
     title = f"`{name}`, {batch_size:,} x 512"
-    others = {"as in open_clip": partial(step, usual)}
+    others = {"usual code": partial(step, usual)}
     return Job(title, partial(step, baseline), lambda exchange: step(ours(exchange)), others)
 
 

@@ -34,6 +34,9 @@ from .._utils.torch_internals import dispatch_modes_active, forward_ad_active, t
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+Tensors = tuple[Tensor, ...]
+Gradients = tuple[Tensor | None, ...]
+
 _LOGITS_PER_TILE = 2**24  # These take 64 MiB in float32.
 _MIN_COLUMNS_PER_TILE = 128  # Each tile reads all rows, so narrower ones would be slow.
 _SOFTPLUS_THRESHOLD = 40  # Above this, softplus(x) equals x even in float64.
@@ -43,6 +46,8 @@ class Logits(NamedTuple):
     """The matrix ``rows @ columns.T``, or a tile of that matrix, which is computed on demand.
 
     Attributes:
+        rows: This rank's images, multiplied by the scale.
+        columns: The texts and then the hard negatives of all ranks, or the tile's part of them.
         labels: The labels of the global batch, which belong to the first columns of the matrix.
         offset: The column of the matrix that holds the own logit of the first row.
         start: The column of the matrix at which the tile starts.
@@ -57,6 +62,8 @@ class Logits(NamedTuple):
     def tiles(self) -> list[Logits]:
         """Return at least one tile."""
         width = max(_LOGITS_PER_TILE // max(len(self.rows), 1), _MIN_COLUMNS_PER_TILE)
+        if len(self.columns) <= width:
+            return [self]
         parts = enumerate(self.columns.split(width))
         return [self._replace(columns=part, start=index * width) for index, part in parts]
 
@@ -71,7 +78,7 @@ class Logits(NamedTuple):
         return x.diagonal(self.offset - self.start)
 
     def of_columns(self, x: Tensor) -> Tensor:
-        """Given one value for each column of the matrix, return those of the tile."""
+        """Given one value for each column of the matrix, return the values of the tile."""
         return x[self.start : self.start + len(self.columns)]
 
     def other_positives(self, labels: Tensor) -> Tensor:
@@ -87,9 +94,7 @@ def _is_transformed() -> bool:
     return transforms_active() or forward_ad_active() or is_tracing()
 
 
-def _backpropagate(
-    ctx: Any, logits: Logits, find_slopes: Callable[[Logits], Tensor]
-) -> tuple[Tensor | None, Tensor | None]:
+def _backpropagate(ctx: Any, logits: Logits, find_slopes: Callable[[Logits], Tensor]) -> Gradients:
     """Return the gradients of the rows and of the columns, unless they are frozen."""
     grad_rows = None
     grad_columns = []
@@ -118,7 +123,7 @@ class SoftmaxSums(NamedTuple):
 
     Attributes:
         own: The own logits.
-        positives: The sum of the other positives in each column. It is empty without labels.
+        positives: The sum of the other positives in each column, or no elements without labels.
     """
 
     row_maxima: Tensor
@@ -148,14 +153,14 @@ def rescale(totals: Tensor, maxima: Tensor, larger_maxima: Tensor) -> Tensor:
 
 
 def softmax_sums(logits: Logits, num_columns: int) -> SoftmaxSums:
-    """Return the sums of all rows, and those of the first ``num_columns`` columns."""
+    """Return the sums of all rows, and the sums of the first ``num_columns`` columns."""
     with without_autocast(logits.rows):
         if _is_transformed():
             return _sum_softmax(logits, num_columns)[0]
-        return SoftmaxSums(*_Softmax.apply(*logits, num_columns))  # type: ignore[no-untyped-call]
+        return SoftmaxSums(*_Softmax.apply(logits.rows, logits.columns, logits, num_columns))
 
 
-def _sum_softmax(logits: Logits, num_columns: int) -> tuple[SoftmaxSums, tuple[Tensor, ...]]:
+def _sum_softmax(logits: Logits, num_columns: int) -> tuple[SoftmaxSums, Tensors]:
     """Return the sums and, if there is only one tile, its exponentials."""
     tiles = logits.tiles()
     if len(tiles) == 1:
@@ -164,7 +169,7 @@ def _sum_softmax(logits: Logits, num_columns: int) -> tuple[SoftmaxSums, tuple[T
     return reduce(SoftmaxSums.append, parts), ()
 
 
-def _sum_softmax_tile(tile: Logits, num_columns: int) -> tuple[SoftmaxSums, tuple[Tensor, ...]]:
+def _sum_softmax_tile(tile: Logits, num_columns: int) -> tuple[SoftmaxSums, Tensors]:
     x = tile.compute()
     dtype = torch.promote_types(x.dtype, torch.float32)
     own = tile.own(x).to(dtype, copy=True)
@@ -172,17 +177,19 @@ def _sum_softmax_tile(tile: Logits, num_columns: int) -> tuple[SoftmaxSums, tupl
     if tile.labels is not None:
         positives = torch.where(tile.other_positives(tile.labels), x, 0).sum(0, dtype=dtype)
     _hide_own(tile, x)
-    first_columns = x[:, : max(num_columns - tile.start, 0)]
-    maxima = _maxima(x, dim=1), _maxima(first_columns, dim=0)
-    by_row, by_column = _exponentiate(x, *maxima)
-    totals = by_row.sum(1, dtype=dtype), by_column.sum(0, dtype=dtype)
-    return SoftmaxSums(*maxima, *totals, own, positives), (by_row, by_column)
+    summed_columns = x[:, : max(num_columns - tile.start, 0)]
+    row_maxima = _maxima(x, dim=1)
+    column_maxima = _maxima(summed_columns, dim=0)
+    by_row, by_column = _exponentiate(x, row_maxima, column_maxima)
+    row_totals = by_row.sum(1, dtype=dtype)
+    column_totals = by_column.sum(0, dtype=dtype)
+    sums = SoftmaxSums(row_maxima, column_maxima, row_totals, column_totals, own, positives)
+    return sums, (by_row, by_column)
 
 
-def _hide_own(tile: Logits, x: Tensor) -> Tensor:
+def _hide_own(tile: Logits, x: Tensor) -> None:
     # With -inf, a row that has no other column would give NaN.
     tile.own(x).fill_(torch.finfo(x.dtype).min)
-    return x
 
 
 def _maxima(x: Tensor, dim: int) -> Tensor:
@@ -191,8 +198,8 @@ def _maxima(x: Tensor, dim: int) -> Tensor:
     return x.detach().amax(dim)
 
 
-def _exponentiate(x: Tensor, row_maxima: Tensor, column_maxima: Tensor) -> tuple[Tensor, ...]:
-    """Return the exponentials for the rows, which overwrite ``x``, and those for the columns.
+def _exponentiate(x: Tensor, row_maxima: Tensor, column_maxima: Tensor) -> Tensors:
+    """Return the exponentials for the rows, which overwrite ``x``, and for the columns.
 
     One matrix cannot serve both, because a whole column may be far below the maxima of the rows.
     """
@@ -201,47 +208,57 @@ def _exponentiate(x: Tensor, row_maxima: Tensor, column_maxima: Tensor) -> tuple
 
 
 class _Softmax(torch.autograd.Function):
+    """Takes the rows and the columns beside ``logits``, because autograd does not look inside."""
+
     @staticmethod
-    def forward(ctx: Any, *arguments: Any) -> tuple[Tensor, ...]:
-        *fields, num_columns = arguments
-        logits = Logits(*fields)
-        sums, kept = _sum_softmax(logits, num_columns)
+    def forward(
+        ctx: Any, rows: Tensor, columns: Tensor, logits: Logits, num_columns: int
+    ) -> Tensors:
+        sums, exponentials = _sum_softmax(logits, num_columns)
+        maxima = sums.row_maxima, sums.column_maxima
         ctx.offset = logits.offset
-        ctx.shapes = [x.shape for x in sums[2:]]
-        ctx.save_for_backward(*logits[:3], sums.row_maxima, sums.column_maxima, *kept)
-        ctx.mark_non_differentiable(sums.row_maxima, sums.column_maxima)
+        ctx.save_for_backward(rows, columns, logits.labels, *maxima, *exponentials)
+        ctx.mark_non_differentiable(*maxima)
         ctx.set_materialize_grads(False)
         return tuple(sums)
 
     @staticmethod
     @disable_compile
-    def backward(ctx: Any, _: None, __: None, *grads: Tensor | None) -> tuple[Tensor | None, ...]:
+    def backward(ctx: Any, *grads: Any) -> Gradients:
         if all(grad is None for grad in grads):
-            return (None,) * 6
-        rows, columns, labels, row_maxima, column_maxima, *kept = ctx.saved_tensors
-        of_rows, of_columns, of_own, of_positives = (
-            rows.new_zeros(shape) if grad is None else grad
-            for grad, shape in zip(grads, ctx.shapes, strict=True)
-        )
-        # The positives keep their precision, because all of them would be rounded the same way.
-        of_rows, of_columns = of_rows.to(rows.dtype), of_columns.to(rows.dtype)
+            return None, None, None, None
+        rows, columns, labels, row_maxima, column_maxima, *exponentials = ctx.saved_tensors
+        # If this rank ignores its loss, only the sums of the columns have gradients.
+        grad = SoftmaxSums(*grads)
+        row_weights = _or_zeros(grad.row_totals, row_maxima).to(rows.dtype)
+        column_weights = _or_zeros(grad.column_totals, column_maxima).to(rows.dtype)
+        own_slopes = _or_zeros(grad.own, row_maxima)
 
         def find_slopes(tile: Logits) -> Tensor:
-            if kept and not torch.is_grad_enabled():
-                by_row, by_column = kept
+            # The saved exponentials have no graph, which double backward needs.
+            if exponentials and not torch.is_grad_enabled():
+                by_row, by_column = exponentials
             else:
-                x = _hide_own(tile, tile.compute())
+                x = tile.compute()
+                _hide_own(tile, x)
                 by_row, by_column = _exponentiate(x, row_maxima, tile.of_columns(column_maxima))
-            slopes: Tensor = by_row * of_rows[:, None]
-            slopes.narrow(1, 0, by_column.size(1)).addcmul_(by_column, tile.of_columns(of_columns))
-            if labels is not None:
-                slopes.addcmul_(tile.other_positives(labels), tile.of_columns(of_positives))
+            slopes: Tensor = by_row * row_weights[:, None]
+            summed_columns = slopes.narrow(1, 0, by_column.size(1))
+            summed_columns.addcmul_(by_column, tile.of_columns(column_weights))
+            if labels is not None and grad.positives is not None:
+                # These weights keep their precision, because all would be rounded the same way.
+                slopes.addcmul_(tile.other_positives(labels), tile.of_columns(grad.positives))
             own = tile.own(slopes)
-            own.copy_(of_own[max(tile.start - tile.offset, 0) :][: len(own)])
+            first_row = max(tile.start - tile.offset, 0)
+            own.copy_(own_slopes[first_row:][: len(own)])
             return slopes
 
         logits = Logits(rows, columns, labels, ctx.offset)
-        return *_backpropagate(ctx, logits, find_slopes), None, None, None, None
+        return *_backpropagate(ctx, logits, find_slopes), None, None
+
+
+def _or_zeros(grad: Tensor | None, like: Tensor) -> Tensor:
+    return torch.zeros_like(like) if grad is None else grad
 
 
 # ---- Sigmoid -------------------------------------------------------------------------------------
@@ -253,7 +270,7 @@ def sigmoid_loss(logits: Logits, bias: Tensor) -> Tensor:
     with without_autocast(logits.rows):
         if _is_transformed():
             return _sum_sigmoid(logits, bias)[0]
-        total: Tensor = _Sigmoid.apply(*logits, bias)  # type: ignore[no-untyped-call]
+        total: Tensor = _Sigmoid.apply(logits.rows, logits.columns, logits, bias)
         return total
 
 
@@ -278,33 +295,32 @@ def _negate_positives(tile: Logits, x: Tensor) -> Tensor:
 
 class _Sigmoid(torch.autograd.Function):
     @staticmethod
-    def forward(ctx: Any, *arguments: Any) -> Tensor:
-        *fields, bias = arguments
-        logits = Logits(*fields)
-        total, kept = _sum_sigmoid(logits, bias)
+    def forward(ctx: Any, rows: Tensor, columns: Tensor, logits: Logits, bias: Tensor) -> Tensor:
+        total, signed = _sum_sigmoid(logits, bias)
         ctx.offset = logits.offset
-        ctx.save_for_backward(*logits[:3], bias, kept)
+        ctx.save_for_backward(rows, columns, logits.labels, bias, signed)
         ctx.set_materialize_grads(False)
         return total
 
     @staticmethod
     @disable_compile
-    def backward(ctx: Any, grad: Tensor | None) -> tuple[Tensor | None, ...]:
+    def backward(ctx: Any, grad: Tensor | None) -> Gradients:
         if grad is None:
-            return (None,) * 6
-        rows, columns, labels, bias, kept = ctx.saved_tensors
-        grad_bias: list[Tensor] = []
+            return None, None, None, None
+        rows, columns, labels, bias, saved = ctx.saved_tensors
+        tile_sums: list[Tensor] = []
 
         def find_slopes(tile: Logits) -> Tensor:
-            signed = kept
+            signed = saved
             if signed is None or torch.is_grad_enabled():
                 signed = _negate_positives(tile, tile.compute() + bias)
             slopes = torch.ops.aten.softplus_backward(grad, signed, 1, _SOFTPLUS_THRESHOLD)
             slopes = _negate_positives(tile, slopes)
             if ctx.needs_input_grad[-1]:
-                grad_bias.append(slopes.sum()[None])
+                tile_sums.append(slopes.sum())
             return slopes
 
         logits = Logits(rows, columns, labels, ctx.offset)
-        grad_features = _backpropagate(ctx, logits, find_slopes)
-        return *grad_features, None, None, None, reduce(torch.add, grad_bias) if grad_bias else None
+        grad_rows, grad_columns = _backpropagate(ctx, logits, find_slopes)
+        grad_bias = reduce(torch.add, tile_sums)[None] if tile_sums else None
+        return grad_rows, grad_columns, None, grad_bias
