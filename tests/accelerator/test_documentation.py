@@ -11,7 +11,8 @@ from pathlib import Path
 import pytest
 import torch
 
-from tests.support import accelerator
+from adapters.raw_ddp import RawDDPAdapter
+from tests.support import accelerator, own_loss
 from tests.support.docs import (
     FILE_NAME,
     ROOT,
@@ -67,6 +68,17 @@ def test_inline_code(page: str, tmp_path: Path) -> None:
 def test_script_without_its_cpu_argument(code: str, tmp_path: Path) -> None:
     os.chdir(tmp_path)
     exec(without_cpu_argument(code), {"__name__": "__main__"})
+
+
+@accelerator.ranks(3)
+def test_own_loss_on_a_group_that_has_only_nccl(rank: int) -> None:
+    for recipe in own_loss.RECIPES:
+        own_loss.check_recipe(RawDDPAdapter(), recipe, [4, 0, 3], accelerator.device())
+    x = torch.ones(rank, rank + 1, device=accelerator.device())
+    guide = own_loss.load_guide()
+    with accelerator.host_syncs() as syncs:
+        guide.gather_batch(guide.pad_tokens(x), rank)
+    assert syncs == []
 
 
 # ---- The README's scripts, started as a user would -----------------------------------------------

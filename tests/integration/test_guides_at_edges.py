@@ -49,14 +49,11 @@ def test_recipe_for_any_shards(page: str, marker: str, sizes: list[int]) -> None
     run_recipe(page, marker, sizes)
 
 
-@pytest.mark.parametrize(
-    ("page", "marker"), [(SEQUENCES, "def biased_attention"), (CONTRASTIVE, "def sigmoid_loss")]
-)
-def test_recipe_for_equal_shards(page: str, marker: str) -> None:
-    run_recipe(page, marker, [12])
+def test_biased_attention_needs_equal_shards() -> None:
+    run_recipe(SEQUENCES, "def biased_attention", [12])
     for sizes in ([11, 1], [12, 0]):
         with pytest.raises(ExchangeMismatch, match="the shapes differ"):
-            run_recipe(page, marker, sizes)
+            run_recipe(SEQUENCES, "def biased_attention", sizes)
 
 
 def test_scan_needs_one_position_on_each_rank() -> None:

@@ -67,6 +67,6 @@ def test_documented_step_equals_one_process() -> None:
 
     lbfgs_step = load_function("docs/howto/ranks_that_differ.md", "lbfgs_step")
     optimizer = LBFGS(model.parameters(), line_search_fn="strong_wolfe")
-    own = inputs.chunk(exchange.size)[exchange.rank]
+    own = inputs.tensor_split(list(range(1, exchange.size)))[exchange.rank]  # These are uneven.
     lbfgs_step(DistributedDataParallel(model), optimizer, exchange, own, own.sin())
     torch.testing.assert_close(model.state_dict(), whole.state_dict())
