@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import multiprocessing
 import os
+import weakref
 from collections.abc import Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Union, cast
@@ -73,6 +74,9 @@ class GroupChoice:
         self.group = group
         self.mesh_axis = mesh_axis
         self.alone = alone
+        # The place in the function's latest group, which holds as long as the default group does.
+        self._ranks: RankAndSize | None = None
+        self._world: weakref.ref[ProcessGroup] | None = None
 
     def __deepcopy__(self, memo: dict[int, object]) -> GroupChoice:
         """Return ``self``, because the choice is immutable."""
@@ -80,9 +84,9 @@ class GroupChoice:
 
     def __getstate__(self) -> dict[str, object]:
         """Replace the process group, which cannot be pickled, with a function."""
+        state = {**self.__dict__, "_world": None}
         if self.group is None or callable(self.group):
-            return self.__dict__
-        state = dict(self.__dict__)
+            return state
         if self.group is default_group():
             state["group"] = default_group
         else:
@@ -98,19 +102,46 @@ class GroupChoice:
         Raises:
             ContextError: If the function returns no group, or ``mesh_axis`` is missing or unknown.
         """
-        if default_group() is None:
+        world = default_group()
+        if world is None:
             return None  # Without the default group, there is no other.
         if self.group is None:
             return _mesh_group(strategy, self.mesh_axis)
-        if callable(self.group):
-            check_not_in_dataloader_worker()  # The function may create a group, with all ranks.
-        group = self.group() if callable(self.group) else self.group
+        if not callable(self.group):
+            return self.group
+        check_not_in_dataloader_worker()  # The function may create a group, with all ranks.
+        group = self.group()
         if not _is_group(group):
             raise ContextError(
                 f"group=: expected the function to return a ProcessGroup, got {group!r}. Create"
                 " the group before the first exchange, for example in setup()"
             )
+        if isinstance(group, dist.ProcessGroup):  # A rank outside of the group has a sentinel.
+            self._ranks = RankAndSize(rank=group.rank(), size=group.size())
+            self._world = weakref.ref(world)
         return group
+
+    def recall_ranks(self) -> RankAndSize | None:
+        """Return the place in the function's group, or None if :meth:`find` calls no function.
+
+        The function may create the group, so a rank must not call the function by itself.
+
+        Raises:
+            ContextError: If the function has not returned a group with this rank in this job.
+        """
+        world = default_group()
+        if world is None or not callable(self.group) or self.group is default_group:
+            return None
+        if self._world is None or self._world() is not world:
+            raise rank_error(
+                _global_rank(),
+                "adapter",
+                "the rank and the size are unknown, because the function in group= has not yet"
+                " returned a group with this rank",
+                "first read exchange.rank on all ranks, or pass the group itself",
+                kind=ContextError,
+            )
+        return self._ranks
 
 
 def _raise_group_not_pickled() -> None:

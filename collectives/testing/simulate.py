@@ -25,19 +25,12 @@ T = TypeVar("T")
 
 @dataclass(frozen=True)
 class SimulatedAdapter(Adapter):
-    """The adapter of one simulated rank. Pass it to ``Exchange``."""
+    """The adapter of one simulated rank. Pass it to ``Exchange``, or read its ``rank``."""
 
     transport: SimulatedTransport
 
-    @property
-    def rank(self) -> int:
-        """The rank within the simulation."""
-        return self.transport.rank
-
-    @property
-    def size(self) -> int:
-        """The world size of the simulation."""
-        return self.transport.size
+    def _read_ranks(self) -> SimulatedTransport:
+        return self.transport
 
     def context(self) -> Context:
         """Return the context of this rank. All simulated ranks use the CPU of one host."""

@@ -77,6 +77,26 @@ def test_an_adapter_must_derive_from_the_base_class() -> None:
         Exchange(Ring, lookalike)
 
 
+def test_rank_and_size_come_from_the_context() -> None:
+    assert simulate(2, lambda x: (Hooks(x).rank, Hooks(x).size)) == [(0, 2), (1, 2)]
+    assert not hasattr(Hooks(RawDDPAdapter()), "world_size")
+
+
+def test_a_subclass_keeps_its_own_attributes() -> None:
+    class Runtime(torch.nn.Module):
+        size = 7
+
+    class Own(Adapter, Runtime):
+        def context(self) -> Context:
+            return replace(RawDDPAdapter(device="cpu").context(), rank=self.rank, size=self.size)
+
+    adapter = Own()
+    adapter.rank = 5
+    adapter.layer = torch.nn.Tanh()  # Only the __getattr__ of nn.Module finds a submodule.
+    assert (adapter.context().rank, adapter.context().size) == (5, 7)
+    assert hasattr(adapter, "layer")
+
+
 def test_hooks_are_called() -> None:
     def program(adapter: Adapter) -> None:
         hooks = Hooks(adapter)
