@@ -77,6 +77,10 @@ def test_an_adapter_must_derive_from_the_base_class() -> None:
         Exchange(Ring, lookalike)
 
 
+def test_rank_and_size_come_from_the_context() -> None:
+    assert simulate(2, lambda x: (Hooks(x).rank, Hooks(x).size)) == [(0, 2), (1, 2)]
+
+
 def test_hooks_are_called() -> None:
     def program(adapter: Adapter) -> None:
         hooks = Hooks(adapter)
