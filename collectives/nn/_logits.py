@@ -266,7 +266,9 @@ def _or_zeros(grad: Tensor | None, like: Tensor) -> Tensor:
 
 def sigmoid_loss(logits: Logits, bias: Tensor) -> Tensor:
     """Return the sum of the binary cross-entropies of ``logits + bias``."""
-    bias = bias[None]  # Without a dimension, the bias would be rounded to the dtype of the logits.
+    # Without a dimension, the bias would be rounded to the dtype of the logits. As after a plain
+    # addition, the caller may change the bias before the backward pass.
+    bias = bias[None].clone()
     with without_autocast(logits.rows):
         if _is_transformed():
             return _sum_sigmoid(logits, bias)[0]

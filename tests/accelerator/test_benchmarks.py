@@ -33,9 +33,9 @@ LIMITS = {
     "convolution": Limit(kernels=18, nccl_calls=3),
     "batch_norm": Limit(kernels=12, nccl_calls=2),
     "addition": Limit(kernels=1, nccl_calls=0),
-    "siglip": Limit(kernels=27, nccl_calls=2),
-    "clip": Limit(kernels=59, nccl_calls=4),
-    "clip_64": Limit(kernels=56, nccl_calls=5),
+    "siglip": Limit(kernels=26, nccl_calls=2),
+    "clip": Limit(kernels=58, nccl_calls=4),
+    "clip_64": Limit(kernels=57, nccl_calls=5),
     # context_parallel has host syncs, which docs/limits.md describes.
     "llama": Limit(kernels=686, nccl_calls=52, syncs=3),
     "resnet": Limit(kernels=608, nccl_calls=95),
