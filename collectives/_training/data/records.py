@@ -41,14 +41,17 @@ def pack(rows: list[Any]) -> tuple[list[Any], Tensor | None]:
     """Return the fields of each layout and, for several layouts, the position of each row."""
     layouts = list(map(layout_of, rows))
     counts = Counter(layouts)
-    indices = defaultdict(list)
+    indices: dict[Hashable, list[int]] = defaultdict(list)
     for index, layout in enumerate(layouts):
-        indices[layout if counts[layout] >= _MIN_ROWS else None].append(index)
+        if layout is not None and counts[layout] >= _MIN_ROWS:
+            indices[layout].append(index)
+        else:  # Plain data may have keys, such as tuples, that a list with tensors cannot send.
+            indices["value" if is_value([rows[index]]) else None].append(index)
     groups = []
     order = []
     for layout, selected in indices.items():
         alike = [rows[index] for index in selected]
-        groups.append(alike if layout is None else _to_fields(alike))
+        groups.append(alike if layout in (None, "value") else _to_fields(alike))
         order += selected
     return groups, torch.tensor(order, device="cpu").argsort() if len(groups) > 1 else None
 
@@ -65,7 +68,7 @@ def _to_fields(rows: list[Any]) -> Any:
         return list(first), [_to_fields([row[key] for row in rows]) for key in first]
     if not isinstance(first, (Tensor, np.ndarray)):
         return rows
-    vectors: Any = [x.ravel() for x in rows]
+    vectors: Any = rows if first.ndim == 1 else [x.ravel() for x in rows]
     flat = cat(vectors) if isinstance(first, Tensor) else np.concatenate(vectors)
     return {"flat": flat, "shapes": np.array([x.shape for x in rows], dtype=np.int64)}
 
