@@ -163,3 +163,12 @@ def test_all_ranks_warn_together_with_dst() -> None:
     with pytest.warns(UserWarning, match="for 'a' in output on rank 2") as caught:
         on_ranks(3)(program)
     assert len(caught) == 3
+
+
+def test_records_keep_keys_that_compare_equal() -> None:
+    records = [{(1,): 0}, {(True,): 0}, {(1.0,): 0}]
+
+    def program(adapter: Adapter) -> str:
+        return repr(gather_samples([records], Exchange(Ring, adapter), ids=range(3)))
+
+    assert simulate(1, program) == [repr(records)]

@@ -89,7 +89,8 @@ def read_ids(ids: object) -> Vector:
 def _flatten(ids: Any) -> Iterator[Any]:
     """Yield integers, strings, and vectors of signed integers."""
     if isinstance(ids, Tensor):
-        ids = ids.tolist() if ids.is_floating_point() else ids.cpu().numpy()  # NumPy has no bf16.
+        # NumPy has no bf16, and a float is refused below.
+        ids = ids.tolist() if ids.is_floating_point() else ids.numpy(force=True)
     if type(ids) is np.ndarray and ids.dtype.kind == "i":
         yield ids.ravel()
     elif type(ids) is int:

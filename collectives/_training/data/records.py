@@ -33,7 +33,8 @@ def layout_of(node: Any) -> Hashable:
         return node.dtype, node.ndim
     if type(node) is dict and node:
         fields = tuple(map(layout_of, node.values()))
-        return None if None in fields else (tuple(node), tuple(map(type, node)), fields)
+        keys = repr(tuple(node))  # The keys themselves would not tell 1 from True.
+        return None if None in fields else (keys, fields)
     return "value" if node is None or is_value(node) else None
 
 
