@@ -157,7 +157,7 @@ def softmax_sums(logits: Logits, num_columns: int) -> SoftmaxSums:
     with without_autocast(logits.rows):
         if _is_transformed():
             return _sum_softmax(logits, num_columns)[0]
-        return SoftmaxSums(*_Softmax.apply(logits.rows, logits.columns, logits, num_columns))
+        return SoftmaxSums(*_Softmax.apply(logits.rows, logits.columns, logits, num_columns))  # type: ignore[no-untyped-call]
 
 
 def _sum_softmax(logits: Logits, num_columns: int) -> tuple[SoftmaxSums, Tensors]:
@@ -272,7 +272,7 @@ def sigmoid_loss(logits: Logits, bias: Tensor) -> Tensor:
     with without_autocast(logits.rows):
         if _is_transformed():
             return _sum_sigmoid(logits, bias)[0]
-        total: Tensor = _Sigmoid.apply(logits.rows, logits.columns, logits, bias)
+        total: Tensor = _Sigmoid.apply(logits.rows, logits.columns, logits, bias)  # type: ignore[no-untyped-call]
         return total
 
 
