@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
+import sys
 import warnings
 from functools import cache, partial
+from importlib import import_module
+from importlib.util import find_spec, module_from_spec
+from typing import Any
+from unittest.mock import Mock
 
 import torch
 import torch.distributed as dist
@@ -11,11 +16,27 @@ from torch import Tensor
 from torch.nn.functional import cross_entropy
 
 from collectives import Ring
-from tests.support.rivals import OPEN_CLIP, open_clip_losses
 
 from .exchange import Job, format_results, measure
 from .harness import NotMeasuredError, Times, run_ranks
 from .losses import LOSSES, feature_gradients, make_inputs
+
+
+@cache
+def import_losses() -> Any:
+    """Import ``open_clip.loss`` without the rest of the package, which needs torchvision."""
+    spec = find_spec("open_clip")
+    if spec is None:
+        raise NotMeasuredError("it needs the package open-clip-torch")
+    stand_ins: dict[str, Any] = {"open_clip": module_from_spec(spec)}
+    if find_spec("torchvision") is None:
+        stand_ins["torchvision.ops.misc"] = Mock(FrozenBatchNorm2d=torch.nn.BatchNorm2d)
+    sys.modules.update(stand_ins)
+    try:
+        return import_module("open_clip.loss")
+    finally:
+        for name in stand_ins:
+            del sys.modules[name]
 
 
 def transposed_logits(image: Tensor, text: Tensor, scale: Tensor) -> Tensor:
@@ -30,7 +51,7 @@ def make_job(name: str, batch_size: int, frozen: str | None = None) -> Job:
     options = {"rank": dist.get_rank(), "world_size": dist.get_world_size(), "cache_labels": True}
     if name == "ClipLoss":
         options |= {"local_loss": True, "gather_with_grad": True}
-    theirs = getattr(open_clip_losses(), name)(**options)
+    theirs = getattr(import_losses(), name)(**options)
     module, *_, scalars = LOSSES[name]
     ours = cache(module)
     inputs = make_inputs(batch_size, scalars)
@@ -60,6 +81,5 @@ def measure_losses() -> dict[str, Times]:
 
 def report() -> str:
     """Run the jobs on two ranks and in one process, and return their table."""
-    if OPEN_CLIP is None:
-        raise NotMeasuredError("it needs the package open-clip-torch")
+    import_losses()
     return format_results(run_ranks(2, measure_losses)[0] | run_ranks(1, measure_losses)[0])
