@@ -19,6 +19,8 @@ from collectives.testing import simulate
 from tests.support.samples import on_ranks
 
 sizes = pytest.mark.parametrize("size", [1, 2, 3, 5])
+# Of the tested versions, torch 2.8 itself cannot index a vector of uint16.
+UNSIGNED = torch.uint16 if torch.__version__ >= "2.13" else torch.uint8
 
 
 def count_lines(batches: list[Tensor], exchange: Exchange, dst: int | None) -> int:
@@ -80,7 +82,7 @@ def step(ids: Tensor) -> dict[str, Any]:
     """Return every kind of field. Only the record of sample 1 has a float."""
     return {
         "x": ids[:, None] * torch.ones(2),
-        "unsigned": ids.to(torch.uint16),
+        "unsigned": ids.to(UNSIGNED),
         "array": ids.numpy(),
         "strings": np.array([str(i) for i in ids.tolist()]),
         "records": [{"y": torch.full((i,), 0.5 if i == 1 else i)} for i in ids.tolist()],
