@@ -54,11 +54,6 @@ def gradient_cache(encoder: Callable[..., T], /, *args: Any, chunk_size: int, **
     call this function inside DDP's forward pass, as in Lightning's ``training_step``, or pass the
     DDP or Fabric module itself as the encoder. An empty batch is passed on as one empty chunk.
 
-    Every call checks the encoder's layers and the autograd graph of the first chunk, and compares
-    the outputs of the two passes on the CPU. Only the first 8 calls from each line of code, and
-    then the 16th, the 32nd and so on, also check the graphs of the other chunks, and compare the
-    outputs on an accelerator, which takes a synchronization.
-
     Args:
         encoder: A module or a function. It returns a tensor or a pytree of tensors, each with one
             row per sample. All of them are kept, so pool the hidden states inside the encoder.
@@ -77,7 +72,9 @@ def gradient_cache(encoder: Callable[..., T], /, *args: Any, chunk_size: int, **
             has a batch norm in training mode, an uninitialized lazy layer, or a layer that updates
             its buffers, such as spectral norm. If it contains a DDP or FSDP module, or uses
             reentrant checkpoints under DDP. In the backward pass, if it calls other layers or
-            returns other values.
+            returns other values. On an accelerator, comparing the values takes a synchronization,
+            so only the first 8 calls from each line of code do so, and then the 16th, the 32nd and
+            so on.
 
     Example:
         >>> encoder = torch.nn.Sequential(torch.nn.Linear(8, 4), torch.nn.Dropout(0.1))
@@ -123,7 +120,7 @@ def _run_chunks(
     inputs = _replace_batched_tensors(inputs, tensors)
     splits = [tensor.split(chunk_size) for tensor in tensors]
 
-    outputs: list[T] = []
+    outputs = []
     for chunk in zip(*splits, strict=True):
         # If the chunks shared autocast's copy of a weight, they would sum its gradient in 16 bits.
         torch.clear_autocast_cache()
@@ -131,15 +128,13 @@ def _run_chunks(
             output = _checkpoint_to_the_end(_Chunk(encoder, inputs, watch), chunk, watch)
         if isinstance(output, ArgumentError):
             raise output
-        is_first_chunk = not outputs
-        if is_first_chunk or watch.is_thorough:
-            watch.check_graph(outputs=_batched_tensors(output), inputs=chunk)
+        watch.check_graph(outputs=_batched_tensors(output), inputs=chunk)
         outputs.append(output)
     watch.end_first_pass()
 
     pieces = [_batched_tensors(output) for output in outputs]
     concatenated = [torch.cat(column) for column in zip(*pieces, strict=True)]
-    return _replace_batched_tensors(outputs[0], concatenated)
+    return _replace_batched_tensors(cast("T", outputs[0]), concatenated)
 
 
 def _checkpoint_to_the_end(function: _Chunk, chunk: Sequence[Tensor], watch: EncoderWatch) -> Any:
