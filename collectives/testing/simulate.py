@@ -29,22 +29,12 @@ class SimulatedAdapter(Adapter):
 
     transport: SimulatedTransport
 
-    @property
-    def rank(self) -> int:
-        """The rank within the simulation."""
-        return self.transport.rank
-
-    @property
-    def size(self) -> int:
-        """The world size of the simulation."""
-        return self.transport.size
-
     def context(self) -> Context:
         """Return the context of this rank. All simulated ranks use the CPU of one host."""
         return SimulatedContext(
-            rank=self.rank,
-            size=self.size,
-            local_rank=self.rank,
+            rank=self.transport.rank,
+            size=self.transport.size,
+            local_rank=self.transport.rank,
             node_rank=0,
             device=torch.device("cpu"),
             group=None,

@@ -19,6 +19,7 @@ from torch.utils.data import DataLoader
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring
+from collectives.nn import gradient_cache
 from tests.support import docs
 from tests.support.lightnings import make_runtime
 
@@ -71,6 +72,14 @@ def test_exchange_and_all_gather() -> None:
 
     assert 0 < count(exchange) <= 132
     assert 0 < count(lambda: ring.join(ring.all_gather(2 * x).sum()).backward()) <= 258
+
+
+def test_checks_of_the_gradient_cache_for_each_layer() -> None:
+    def count_with(num_layers: int) -> int:
+        model = torch.nn.Sequential(*[torch.nn.Linear(2, 2) for _ in range(num_layers)])
+        return count(lambda: gradient_cache(model, torch.ones(4, 2), chunk_size=1).sum().backward())
+
+    assert 0 < count_with(2) - count_with(1) <= 56
 
 
 @pytest.mark.filterwarnings("ignore:::lightning")
