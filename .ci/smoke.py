@@ -58,6 +58,12 @@ def check_second_import_path() -> None:
     expect(result.returncode == 0, "a project's adapters.py hides collectives.adapters")
 
 
+def check_doctor() -> None:
+    command = [sys.executable, "-I", "-m", "collectives", "doctor"]
+    result = subprocess.run(command, check=False, timeout=300)
+    expect(result.returncode == 0, "the doctor has found a problem")
+
+
 def expect(condition: bool, message: str) -> None:
     if not condition:
         sys.exit(f"wheel: {message}")
@@ -68,4 +74,5 @@ if __name__ == "__main__":
     check_content(sys.argv[1])
     check_use()
     check_second_import_path()
+    check_doctor()
     sys.stdout.write(f"{Path(sys.argv[1]).name} works from {sys.prefix}\n")

@@ -37,7 +37,7 @@ Where to go next:
 - ``collectives.nn`` has ring attention and contrastive losses.
 - ``collectives.parallel``, which is experimental, splits an existing model across ranks.
 - ``collectives.adapters`` has the adapters too, for a project with its own ``adapters``.
-- ``python -m collectives doctor`` checks an installation and a cluster.
+- ``python -m collectives doctor`` checks an installation, a cluster, and gradients on its GPUs.
 
 A name with a leading underscore is private. To change the library, start with the docstrings of
 ``_operations`` (what is sent to whom), ``_engine`` (one exchange), ``_network`` (transports,

@@ -21,19 +21,19 @@ def main() -> None:
 
     fabric = L.Fabric(accelerator=args.accelerator, devices=args.devices, strategy="ddp")
     fabric.launch()
-    exchange = Exchange(Ring, FabricAdapter(fabric))
+    ring = Exchange(Ring, FabricAdapter(fabric))
 
-    torch.manual_seed(exchange.rank)  # Each rank draws its own data; DDP synchronizes the weights.
+    torch.manual_seed(ring.rank)  # Each rank draws its own data; DDP synchronizes the weights.
     encoder = nn.Linear(8, 4)
     model, optimizer = fabric.setup(encoder, torch.optim.SGD(encoder.parameters(), lr=0.5))
 
     # Learn features that are orthogonal to those of the neighboring ranks.
     for step in range(31):
         features = nn.functional.normalize(model(torch.rand(32, 8, device=fabric.device)))
-        from_left, from_right = exchange.exchange(to_left=features, to_right=features)
+        from_left, from_right = ring.exchange(to_left=features, to_right=features)
         loss = (features @ torch.cat([from_left, from_right]).T).square().mean()
         optimizer.zero_grad()
-        fabric.backward(exchange.join(loss))  # join makes every rank run every exchange's backward.
+        fabric.backward(ring.join(loss))  # join makes every rank run every exchange's backward.
         optimizer.step()
         if step % 10 == 0:
             fabric.print(f"step {step}: loss {loss.item():.3f}")

@@ -21,11 +21,11 @@ class Model(L.LightningModule):
         super().__init__()
         self.encoder = nn.Linear(8, 4)
         # The rank, device and process group are looked up on first use.
-        self.exchange = Exchange(Ring, LightningAdapter(self))
+        self.ring = Exchange(Ring, LightningAdapter(self))
 
     def training_step(self, batch: list[Tensor]) -> Tensor:
         features = nn.functional.normalize(self.encoder(batch[0]))
-        from_left, from_right = self.exchange.exchange(to_left=features, to_right=features)
+        from_left, from_right = self.ring.exchange(to_left=features, to_right=features)
         loss = (features @ torch.cat([from_left, from_right]).T).square().mean()
         self.log("loss", loss, prog_bar=True)
         return loss

@@ -14,19 +14,19 @@ from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring
 
 
-def train(exchange: Exchange) -> None:
+def train(ring: Exchange) -> None:
     """Learn features that are orthogonal to those of the neighboring ranks."""
-    torch.manual_seed(exchange.rank)  # Each rank draws its own data; DDP synchronizes the weights.
-    model = DistributedDataParallel(nn.Linear(8, 4, device=exchange.device))
+    torch.manual_seed(ring.rank)  # Each rank draws its own data; DDP synchronizes the weights.
+    model = DistributedDataParallel(nn.Linear(8, 4, device=ring.device))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.5)
     for step in range(31):
-        features = nn.functional.normalize(model(torch.rand(32, 8, device=exchange.device)))
-        from_left, from_right = exchange.exchange(to_left=features, to_right=features)
+        features = nn.functional.normalize(model(torch.rand(32, 8, device=ring.device)))
+        from_left, from_right = ring.exchange(to_left=features, to_right=features)
         loss = (features @ torch.cat([from_left, from_right]).T).square().mean()
         optimizer.zero_grad()
-        exchange.join(loss).backward()  # join makes every rank run every exchange's backward.
+        ring.join(loss).backward()  # join makes every rank run every exchange's backward.
         optimizer.step()
-        if step % 10 == 0 and exchange.rank == 0:
+        if step % 10 == 0 and ring.rank == 0:
             print(f"step {step}: loss {loss.item():.3f}")
 
 

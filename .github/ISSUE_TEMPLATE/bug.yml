@@ -23,21 +23,18 @@ body:
   - type: textarea
     id: doctor
     attributes:
-      label: Output of `python -m collectives doctor`
+      label: The doctor's report
       description: >-
-        If a launcher starts your job, run the doctor in place of your script, for example with
-        `torchrun --nproc-per-node 2 -m collectives doctor`. The output contains the names and
-        addresses of your hosts, which you may replace.
+        Run the doctor in place of your script, so that it checks your GPUs, for example with
+        `torchrun --standalone --nproc-per-node 2 -m collectives doctor`. It takes under a minute.
+        The report contains the names and addresses of your hosts, which you may replace.
       render: text
     validations:
       required: true
   - type: textarea
     id: versions
     attributes:
-      label: Versions and hardware
+      label: Other versions
       description: >-
-        Paste the output of `python -m torch.utils.collect_env`. It lists your GPUs, and the
-        versions of torch and of this library. Add those of Lightning or transformers if you use them.
-      render: text
-    validations:
-      required: true
+        The report lists torch and your GPUs. Add the versions of Lightning or transformers if you
+        use them.

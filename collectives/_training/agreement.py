@@ -63,8 +63,11 @@ def companion(exchange: Exchange) -> Exchange:
 
 
 def world_exchange(device: torch.device) -> Exchange:
-    """Return an Exchange over the default process group, with the timeout of that group."""
-    return Exchange(Ring, GroupAdapter(default_group, device))
+    """Return an Exchange over the default process group, with the timeout of that group.
+
+    Messages show its name, so that users do not look for its calls in their own code.
+    """
+    return Exchange(Ring, GroupAdapter(default_group, device), name="checks of the adapter")
 
 
 def gather_json(exchange: Exchange, operation: str, value: object, kind: object) -> list[Any]:

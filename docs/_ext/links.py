@@ -5,7 +5,7 @@ so the code must be a name or a call of a name, and the name must be unmistakabl
 
 - A **dotted name** must be the end of the full name of exactly one entry, as ``Exchange.join`` and
   ``nn.ClipLoss`` are, and ``torch.gather`` and ``Trainer.fit`` are not. ``exchange.shift`` and
-  ``self.exchange.shift`` stand for ``Exchange.shift``.
+  ``self.ring.shift`` stand for ``Exchange.shift``.
 - A **bare name** must be that of a class, a function or a member of ``Exchange``, and contain an
   underscore or a capital letter. A plain word such as ``exchange`` or ``gather`` may well be a
   variable or a function of torch. The constants below list the exceptions.
@@ -32,7 +32,12 @@ NAME_OR_CALL = re.compile(r"(?:self\.)?(?P<name>\w+(?:\.\w+)*)(?P<arguments>\(.*
 POSSESSIVE = re.compile(r"['\u2019]s\s$")
 
 # The guides always give these names to instances of these classes.
-CLASS_OF_VARIABLE = {"exchange": "Exchange", "pending": "Pending", "parts": "LocalParts"}
+CLASS_OF_VARIABLE = {
+    "exchange": "Exchange",
+    "ring": "Exchange",
+    "pending": "Pending",
+    "parts": "LocalParts",
+}
 # These plain words have no other meaning in the guides.
 OUR_WORDS = {"join", "shift", "simulate"}
 # These pages document another join or shift.

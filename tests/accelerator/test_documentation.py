@@ -99,7 +99,7 @@ Path(os.environ.get("LOCAL_RANK", "0")).write_text(json.dumps(result))
 RESULTS = {
     "train_lightning.py": "torch.load(*Path().glob('*/*/*/*.ckpt'))['state_dict'].values()",
     "train_fabric.py": "[p.grad for p in model.parameters()]",
-    "train_torchrun.py": "[x.grad]",
+    "train_torchrun.py": "[p.grad for p in model.parameters()]",
 }
 
 

@@ -1,4 +1,4 @@
-"""Tests that the demo's comparison is fair, and that it shows what the README says."""
+"""Tests that the demo's comparison is fair, and that it shows what the docs say."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def sharded_loss(shards: int, features: demo.Features) -> torch.Tensor:
     return torch.stack(losses).mean()
 
 
-def recall(*, shards: int, seed: int = 0) -> float:
+def recall(*, shards: int, seed: int = demo.SEED) -> float:
     """Train in one process. One shard stands for an exchange, and several for ranks without one."""
     model, optimizer = demo.new_model(seed)
     demo.train_loop(model, optimizer, demo.batches(seed=seed), partial(sharded_loss, shards))
@@ -61,9 +61,9 @@ def test_exchange_helps_with_each_of_six_seeds(monkeypatch: pytest.MonkeyPatch) 
     alone = [recall(shards=4, seed=seed) for seed in range(6)]
     gaps = [first - second for first, second in zip(exchange, alone, strict=True)]
     assert min(gaps) > 0
-    assert max(gaps) == gaps[0]  # The README says so.
+    assert min(gaps, key=lambda gap: abs(gap - mean(gaps))) == gaps[demo.SEED]
     figures = f"{mean(exchange):.1f}% with the exchange and {mean(alone):.1f}% without"
-    assert figures in " ".join((ROOT / "README.md").read_text(encoding="utf-8").split())
+    assert figures in " ".join((ROOT / "docs/howto/contrastive.md").read_text(encoding="utf-8").split())
 
     # The gain shrinks as a rank's batch grows.
     monkeypatch.setattr(demo, "BATCH_SIZE", 16)
@@ -94,8 +94,8 @@ def test_demo_reports_every_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
     monkeypatch.chdir(tmp_path)
     output = run_command("RANKS=3 python -m examples.demo")  # The default takes longer.
     recalls = re.findall(r" \d +([\d.]+)%", output)
-    reference, *with_library, copied, no_exchange = map(float, recalls)
-    assert with_library == [reference] * 3
+    reference, *with_gradients, copied, no_exchange = map(float, recalls)
+    assert with_gradients == [reference] * 4
     assert copied < no_exchange < reference
     assert output.isascii()
     assert (tmp_path / "demo.png").exists()

@@ -18,7 +18,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.docs import FILE_NAME, ROOT, blocks
+from tests.support.docs import ROOT, script
 from tests.support.systems import IS_WINDOWS
 
 # This limit only ends a hang. Under Wine on a busy machine, Lightning takes minutes to start.
@@ -28,20 +28,18 @@ pytestmark = [
     pytest.mark.xdist_group("without fork"),  # Their ranks should not slow each other down.
 ]
 
-SCRIPTS = {name[1]: code for _, code in blocks("README.md") if (name := FILE_NAME.match(code))}
-
 
 class Process:
     """A Python script that runs in the background, with its output in a file."""
 
-    def __init__(self, script: Path, **variables: str) -> None:
-        self._log = script.with_suffix(f".{variables.get('RANK', '0')}.log")
+    def __init__(self, path: Path, **variables: str) -> None:
+        self._log = path.with_suffix(f".{variables.get('RANK', '0')}.log")
         environment = {**os.environ, "PYTHONPATH": str(ROOT), "OMP_NUM_THREADS": "1", **variables}
         if sys.platform == "darwin":  # The name of a Mac often does not resolve.
             environment.setdefault("GLOO_SOCKET_IFNAME", "lo0")
         with self._log.open("wb") as log:
             self._process = subprocess.Popen(
-                [sys.executable, script], cwd=script.parent, env=environment, stdout=log, stderr=log
+                [sys.executable, path], cwd=path.parent, env=environment, stdout=log, stderr=log
             )
 
     def finish(self) -> str:
@@ -68,10 +66,10 @@ def start(tmp_path: Path) -> Iterator[Start]:
     with ExitStack() as stack:
 
         def start(code: str, **variables: str) -> Process:
-            script = tmp_path / "script.py"
-            if not script.exists():  # Another rank may be reading it.
-                script.write_text(code, encoding="utf-8")
-            process = Process(script, **variables)
+            path = tmp_path / "script.py"
+            if not path.exists():  # Another rank may be reading it.
+                path.write_text(code, encoding="utf-8")
+            process = Process(path, **variables)
             stack.callback(process.kill)
             return process
 
@@ -92,29 +90,32 @@ def slow_on_linux(test: Callable[[Start], None]) -> Callable[[Start], None]:
 
 # ---- the README ----------------------------------------------------------------------------------
 
+PRINT_BIAS = "print('bias', model.module.bias.grad.tolist())"
+
 
 def test_readme_lightning(start: Start) -> None:
-    output = start(SCRIPTS["train_lightning.py"]).finish()
+    output = start(script("README.md", "train_lightning.py")).finish()
     assert "Starting with 2 processes" in output
     assert "`max_epochs=1` reached" in output
 
 
 @slow_on_linux
 def test_readme_fabric(start: Start) -> None:
-    output = start(SCRIPTS["train_fabric.py"]).finish()
+    output = start(script("README.md", "train_fabric.py") + PRINT_BIAS).finish()
     assert "Starting with 2 processes" in output
-    assert re.search(r"^tensor\(\[.*\]\)$", output, re.MULTILINE)
+    assert "bias [" in output
 
 
 @slow_on_linux
 def test_readme_torchrun(start: Start) -> None:
-    for rank, process in enumerate(start_two_ranks(start, SCRIPTS["train_torchrun.py"])):
-        assert f"{rank} tensor([4., 4., 4.])" in process.finish()
+    processes = start_two_ranks(start, script("README.md", "train_torchrun.py") + PRINT_BIAS)
+    biases = [re.findall(r"^bias .*", process.finish(), re.MULTILINE) for process in processes]
+    assert biases[0] == biases[1] != []
 
 
 @slow_on_linux
-def test_readme_global_batch(start: Start) -> None:
-    for process in start_two_ranks(start, SCRIPTS["global_batch.py"]):
+def test_global_batch(start: Start) -> None:
+    for process in start_two_ranks(start, script("docs/howto/functional.md", "global_batch.py")):
         process.finish()
 
 

@@ -7,7 +7,7 @@ and the callbacks of a Trainer. Fabric's strategy is in ``collectives.adapters.f
 import sys
 from typing import TYPE_CHECKING
 
-from ._utils.name_clash import ADAPTERS, find_name_clash
+from .._utils.name_clash import ADAPTERS, find_name_clash
 
 if TYPE_CHECKING or find_name_clash() is None:
     from adapters import fabric, lightning, raw_ddp  # noqa: F401 - A package has these too.

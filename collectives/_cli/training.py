@@ -1,0 +1,155 @@
+"""The small job with which the doctor checks the user's devices.
+
+Each check takes an Exchange on a ring of all ranks. It returns a line for the report, or raises.
+``collectives.testing.gradcheck`` cannot serve here, because it starts its own ranks on CPUs.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from functools import partial
+from statistics import median
+
+import torch
+from torch import Tensor, nn
+from torch import distributed as dist
+from torch.nn.functional import cross_entropy, linear
+from torch.nn.parallel import DistributedDataParallel
+
+from ..exchange import Exchange
+from ..nn import ClipLoss
+
+_STEPS = 3  # DDP rebuilds its buckets in the second step, and calls are cached after the first.
+_WIDTH = 8
+_TOLERANCE = 1e-9  # The job runs in float64, to which TF32 does not apply.
+_TIMED_CALLS = 20
+
+
+# ---- losses --------------------------------------------------------------------------------------
+# Each loss has two forms. The first is a rank's loss. The second takes the features of all ranks,
+# and computes the sum of their losses in plain torch.
+
+
+def _exchange(ring: Exchange, x: Tensor) -> Tensor:
+    from_left, from_right = ring.exchange(to_left=x.sin(), to_right=x.cos())
+    return (x * from_left * from_right).sum()
+
+
+def _exchange_alone(parts: list[Tensor]) -> Tensor:
+    x = torch.stack(parts)
+    return (x * x.cos().roll(1, 0) * x.sin().roll(-1, 0)).sum()
+
+
+def _all_gather(ring: Exchange, x: Tensor) -> Tensor:
+    keys = ring.all_gather(x).cumsum(0)  # The running sum depends on the order of the ranks.
+    return (x @ keys.T).logsumexp(1).sum()
+
+
+def _all_gather_alone(parts: list[Tensor]) -> Tensor:
+    x = torch.cat(parts)
+    return (x @ x.cumsum(0).T).logsumexp(1).sum()
+
+
+def _shift(ring: Exchange, x: Tensor) -> Tensor:
+    pending = ring.shift(x, async_op=True)
+    weights = x.cos()
+    return (weights * pending.wait()).sum()
+
+
+def _shift_alone(parts: list[Tensor]) -> Tensor:
+    x = torch.stack(parts)
+    return (x.cos() * x.roll(1, 0)).sum()
+
+
+def _clip(ring: Exchange, x: Tensor) -> Tensor:
+    loss: Tensor = ClipLoss(ring)(x, x.cos(), logit_scale=1.0)
+    return loss
+
+
+def _clip_alone(parts: list[Tensor]) -> Tensor:
+    x = torch.cat(parts)
+    logits = x @ x.cos().T
+    targets = torch.arange(len(x))
+    return len(parts) * (cross_entropy(logits, targets) + cross_entropy(logits.T, targets)) / 2
+
+
+# ---- checks --------------------------------------------------------------------------------------
+
+
+def check_gradients(
+    own_loss: Callable[[Exchange, Tensor], Tensor],
+    summed_loss: Callable[[list[Tensor]], Tensor],
+    ring: Exchange,
+    *,
+    is_uneven: bool = False,
+) -> str:
+    """Train a layer under DDP, and compare the gradient of each step with one CPU process."""
+    layer = nn.Linear(_WIDTH, _WIDTH, bias=False, device=ring.device, dtype=torch.float64)
+    model = DistributedDataParallel(layer)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+    sizes = [2 + rank % 3 if is_uneven else 2 for rank in range(ring.size)]
+    generator = torch.Generator().manual_seed(0)  # Every rank draws the batches of all ranks.
+    errors = []
+    for step in range(1, _STEPS + 1):
+        batches = [torch.randn(size, _WIDTH, generator=generator).double() for size in sizes]
+        optimizer.zero_grad()
+        features = model(batches[ring.rank].to(ring.device))
+        ring.join(own_loss(ring, features)).backward()
+
+        weight = layer.weight.detach().cpu().requires_grad_()
+        mean_loss = summed_loss([linear(batch, weight) for batch in batches]) / ring.size
+        (expected,) = torch.autograd.grad(mean_loss, weight)
+        assert layer.weight.grad is not None
+        error = float(layer.weight.grad.cpu().dist(expected) / expected.norm())
+        if not error <= _TOLERANCE:  # This includes NaN.
+            raise ValueError(
+                f"in step {step}, the gradient on rank {ring.rank} differs from one process by a"
+                f" relative {error:.0e}. Do not train with this setup, and please open an issue"
+                " with this report"
+            )
+        errors.append(error)
+        optimizer.step()
+    return f"gradients match one process (relative error {max(errors):.0e})"
+
+
+def compare_speed(ring: Exchange) -> str:
+    """Time a small ``all_gather`` beside torch's, which checks nothing and needs equal sizes."""
+    x = torch.ones(1, device=ring.device)
+
+    def gather_with_torch() -> Tensor:
+        parts = [torch.empty_like(x) for _ in range(ring.size)]
+        dist.all_gather(parts, x)
+        return torch.cat(parts)
+
+    ours = _time(partial(ring.all_gather, x))
+    theirs = _time(gather_with_torch)
+    return f"all_gather of 4 bytes: {ours * 1e6:.0f} us, torch's own: {theirs * 1e6:.0f} us"
+
+
+def time_shift(ring: Exchange, count: int) -> float:
+    """Verify a shift of ``count`` elements, and return the seconds that it takes."""
+    block = torch.full((count,), float(ring.rank), device=ring.device)
+    source = (ring.rank - 1) % ring.size
+    if (ring.shift(block) != source).any():
+        raise ValueError(f"rank {ring.rank} received corrupted data")
+    return _time(partial(ring.shift, block))
+
+
+def _time(call: Callable[[], Tensor]) -> float:
+    """Return the median seconds until the result of a call is ready on its device."""
+    times = []
+    for _ in range(_TIMED_CALLS):
+        start = time.perf_counter()
+        call()[0].item()
+        times.append(time.perf_counter() - start)
+    return median(times)
+
+
+CHECKS: dict[str, Callable[[Exchange], str]] = {
+    "neighbor exchange": partial(check_gradients, _exchange, _exchange_alone),
+    "uneven all_gather": partial(check_gradients, _all_gather, _all_gather_alone, is_uneven=True),
+    "asynchronous shift": partial(check_gradients, _shift, _shift_alone),
+    "ClipLoss": partial(check_gradients, _clip, _clip_alone, is_uneven=True),
+    "speed": compare_speed,
+}

@@ -1,0 +1,2 @@
+# For type checkers. At run time, __init__.py makes this name lead to the adapter's module.
+from adapters.lightning import *  # noqa: F403
