@@ -52,11 +52,18 @@ napoleon_use_rtype = False
 napoleon_custom_sections = [("Source", "notes_style")]
 
 
-def redirect_benchmarks(_app: Sphinx, doctree: nodes.document) -> None:
-    """Lead the links to ``benchmarks/README.md`` to the page that includes that file."""
+def reveal_directives(_app: Sphinx, _page: str, source: list[str]) -> None:
+    """Unwrap the ``<!-- sphinx-only`` comments, which hide directives from readers on GitHub."""
+    source[0] = re.sub(r"(?ms)^<!-- sphinx-only$(.*?)^-->$", r"\1", source[0])
+
+
+def redirect_readmes(_app: Sphinx, doctree: nodes.document) -> None:
+    """Lead the links to a ``README.md`` to the page that includes that file."""
     for link in doctree.findall(addnodes.pending_xref):
         if link["reftarget"].endswith("benchmarks/README"):
             link["reftarget"] = "benchmarks"
+        elif link["reftarget"].endswith("/README"):
+            link["reftarget"] = "overview"
 
 
 def check_links(app: Sphinx, error: Exception | None) -> None:
@@ -76,6 +83,7 @@ def check_links(app: Sphinx, error: Exception | None) -> None:
 
 
 def setup(app: Sphinx) -> None:
-    """Register the redirection and the link check."""
-    app.connect("doctree-read", redirect_benchmarks)
+    """Register the hidden directives, the redirection and the link check."""
+    app.connect("source-read", reveal_directives)
+    app.connect("doctree-read", redirect_readmes)
     app.connect("build-finished", check_links)

@@ -13,8 +13,11 @@ PURPLE = "#7048a8"
 DARK = "#22384f"
 GRAY = "#8a97a5"
 
-# The figures of context and domain parallelism are narrow, so that a phone hardly shrinks them.
+# Most figures are narrow, so that a phone hardly shrinks them.
 NARROW = 420
+GALLERY_HEIGHT = 210
+BOLD = 'font-weight="bold"'
+RANK_CENTERS = (80, 210, 340)
 RANK_COLORS = (BLUE, GREEN, PURPLE)
 
 
@@ -53,7 +56,7 @@ def label(x: float, y: float, text: str, color: str = DARK, style: str = "") -> 
 def tensor(x: float, y: float, name: str, color: str) -> str:
     """Return a labeled box that represents a tensor in flight."""
     box = f'<rect x="{x - 13}" y="{y - 11}" width="26" height="22" rx="4" fill="{color}"/>'
-    return box + label(x, y, name, "white", 'font-weight="bold"')
+    return box + label(x, y, name, "white", BOLD)
 
 
 def rectangle(
@@ -86,6 +89,13 @@ def legend(y: float, forward: str, backward: str) -> list[str]:
         label(54, y, forward, DARK, 'text-anchor="start"'),
         arrow(f"M16 {y + 22}h30", ORANGE),
         label(54, y + 22, backward, ORANGE, 'text-anchor="start"'),
+    ]
+
+
+def rank_names(y: float) -> list[str]:
+    """Return the names of three ranks, side by side."""
+    return [
+        label(x, y, f"rank {rank}", RANK_COLORS[rank], BOLD) for rank, x in enumerate(RANK_CENTERS)
     ]
 
 
@@ -174,7 +184,7 @@ def draw_call() -> None:
 
 def draw_context_parallel() -> None:
     """Draw one transformer layer on three ranks that share a sequence of 12 tokens."""
-    centers = (80, 210, 340)
+    centers = RANK_CENTERS
     owner_of_chunk = (0, 1, 2, 2, 1, 0)  # A chunk has two tokens.
     owners = [owner_of_chunk[token // 2] for token in range(12)]
 
@@ -205,8 +215,7 @@ def draw_context_parallel() -> None:
             f' stroke="{RANK_COLORS[owner]}" stroke-width="1.5"/>'
         )
     parts += shards(158)
-    for rank, center in enumerate(centers):
-        parts.append(label(center, 186, f"rank {rank}", RANK_COLORS[rank], 'font-weight="bold"'))
+    parts += rank_names(186)
 
     parts.append(step(224, "2. Token-wise layers run locally", "They need no communication."))
     for center, color in zip(centers, RANK_COLORS, strict=True):
@@ -224,13 +233,13 @@ def draw_context_parallel() -> None:
     for rank, (left, right) in enumerate(pairwise(centers)):
         parts.append(arrow(f"M{left + 30} 374H{right - 31}", DARK))
         parts.append(arrow(f"M{left + 30} 387H{right - 31}", ORANGE))
-        parts.append(label(left + 62, 361, "K, V", RANK_COLORS[rank], 'font-weight="bold"'))
+        parts.append(label(left + 62, 361, "K, V", RANK_COLORS[rank], BOLD))
     # The last rank sends to the first.
     parts.append(
         arrow("M370 374H392q12 0 12 12V414q0 12-12 12H28q-12 0-12-12V386q0-12 12-12H49", DARK)
     )
     parts.append(arrow("M370 387H385q8 0 8 8V405q0 8-8 8H36q-8 0-8-8V395q0-8 8-8H49", ORANGE))
-    parts.append(label(210, 439, "K, V", RANK_COLORS[2], 'font-weight="bold"'))
+    parts.append(label(210, 439, "K, V", RANK_COLORS[2], BOLD))
 
     parts.append(
         step(
@@ -261,7 +270,7 @@ def draw_domain_parallel() -> None:
 
     def shard(y: int, rank: int) -> list[str]:
         """Return the name and the three rows of a rank."""
-        cells = [label(38, y + 16, f"rank {rank}", RANK_COLORS[rank], 'font-weight="bold"')]
+        cells = [label(38, y + 16, f"rank {rank}", RANK_COLORS[rank], BOLD)]
         for row in range(3):
             cells += pixels(y + 11 * row, 3 * rank + row)
         return cells
@@ -325,6 +334,133 @@ def draw_domain_parallel() -> None:
     write_svg("domain_parallel.svg", NARROW, 704, *parts)
 
 
+def draw_global_batch() -> None:
+    """Draw the logits of six pairs, of which each of three ranks computes two rows."""
+    left, top = 104, 66
+    parts = [label(left + 125, 20, "the texts of all ranks")]
+    for column in range(6):
+        x = left + 42 * column
+        parts.append(card(x + 20, 46, 40, str(column), RANK_COLORS[column // 2]))
+        for row in range(6):
+            opacity = 1 if row == column else 0.25
+            parts.append(rectangle(x, top + 19 * row, 40, 17, RANK_COLORS[row // 2], opacity))
+    for rank, color in enumerate(RANK_COLORS):
+        y = top + 10 + 38 * rank
+        parts.append(label(64, y, f"rank {rank}'s", color, BOLD))
+        parts.append(label(64, y + 15, "images", color))
+    parts.append(label(left + 125, 194, "Dark cells are pairs. Light cells are negatives."))
+    write_svg("global_batch.svg", NARROW, GALLERY_HEIGHT, *parts)
+
+
+def draw_evaluation() -> None:
+    """Draw seven samples that a sampler pads to nine for three ranks, and the gathered result."""
+    samples = 7
+    parts = rank_names(24)
+    for position in range(9):
+        batch, rank = divmod(position, 3)
+        color = RANK_COLORS[rank] if position < samples else GRAY
+        x = RANK_CENTERS[rank] + 34 * (batch - 1)
+        parts.append(card(x, 54, 32, str(position % samples), color))
+    parts.append(label(340, 82, "gray: repeated"))
+    parts.append(arrow("M210 78V136", DARK))
+    parts.append(label(200, 106, "gather_samples", DARK, f'text-anchor="end" {BOLD}'))
+    for sample in range(samples):
+        parts.append(card(108 + 34 * sample, 158, 32, str(sample), RANK_COLORS[sample % 3]))
+    parts.append(label(210, 190, "each sample once, in order"))
+    write_svg("evaluation.svg", NARROW, GALLERY_HEIGHT, *parts)
+
+
+def draw_pipeline() -> None:
+    """Draw a model of six layers in three stages."""
+    parts = rank_names(30)
+    for rank, x in enumerate(RANK_CENTERS):
+        parts.append(rectangle(x - 40, 48, 80, 72, RANK_COLORS[rank]))
+        parts.append(label(x, 74, "layers", "white"))
+        parts.append(label(x, 94, f"{2 * rank} and {2 * rank + 1}", "white"))
+    for left, right in pairwise(RANK_CENTERS):
+        parts.append(arrow(f"M{left + 40} 72H{right - 41}", DARK))
+        parts.append(arrow(f"M{right - 40} 96H{left + 41}", ORANGE))
+    parts += legend(
+        164, "forward: permute sends the activations", "backward: autograd returns the gradients"
+    )
+    write_svg("pipeline.svg", NARROW, GALLERY_HEIGHT, *parts)
+
+
+def draw_rank_local() -> None:
+    """Draw three ranks with the same trunk and different experts, and their checkpoint."""
+    parts = rank_names(24)
+    for rank, x in enumerate(RANK_CENTERS):
+        parts.append(card(x, 54, 110, "shared trunk", DARK))
+        parts.append(card(x, 84, 110, f"expert {rank}", RANK_COLORS[rank]))
+        parts.append(arrow(f"M{x} 102V130", GRAY))
+    parts.append(rectangle(25, 134, 370, 64, GRAY, 0.2))
+    parts.append(card(75, 156, 86, "trunk", DARK))
+    for rank, color in enumerate(RANK_COLORS):
+        parts.append(card(165 + 90 * rank, 156, 86, f"expert {rank}", color))
+    parts.append(label(210, 184, "one checkpoint file"))
+    write_svg("rank_local.svg", NARROW, GALLERY_HEIGHT, *parts)
+
+
+def draw_ring_attention() -> None:
+    """Draw the keys and values of three ranks on their way around the ring."""
+    parts = rank_names(24)
+    for rank, x in enumerate(RANK_CENTERS):
+        parts.append(label(x, 46, f"tokens {4 * rank} to {4 * rank + 3}", RANK_COLORS[rank]))
+        parts.append(card(x, 78, 76, "Q", RANK_COLORS[rank]))
+        parts.append(card(x, 108, 76, "K, V", RANK_COLORS[rank]))
+    for left, right in pairwise(RANK_CENTERS):
+        parts.append(arrow(f"M{left + 38} 108H{right - 39}", DARK))
+    # The last rank sends to the first.
+    parts.append(
+        arrow("M378 108H392q12 0 12 12V140q0 12-12 12H26q-12 0-12-12V120q0-12 12-12H41", DARK)
+    )
+    parts.append(label(210, 184, "The queries stay. The keys and values travel."))
+    write_svg("ring_attention.svg", NARROW, GALLERY_HEIGHT, *parts)
+
+
+def draw_gradcheck() -> None:
+    """Draw the result of the first example in ``howto/gradcheck.md`` as a bar chart."""
+    ratios = {"image.weight": 0.5, "text.weight": 0.5, "scale": 1.0}
+    left, full_width = 124, 264
+    parts = [label(210, 26, "A gather that drops gradients, on two ranks", style=BOLD)]
+    for row, (name, ratio) in enumerate(ratios.items()):
+        y = 68 + 38 * row
+        color = GREEN if ratio == 1 else ORANGE
+        width = ratio * full_width
+        parts.append(label(left - 10, y, name, style='text-anchor="end"'))
+        parts.append(rectangle(left, y - 14, full_width, 28, GRAY, 0.2))
+        parts.append(card(left + width / 2, y, width, f"{ratio} times", color))
+    parts.append(label(left + full_width / 2, 184, "the gradient, relative to one process"))
+    write_svg("gradcheck.svg", NARROW, GALLERY_HEIGHT, *parts)
+
+
+def draw_split_sample() -> None:
+    """Draw a text, an image and a video, each of which is split over three ranks."""
+
+    def frame(x: int, y: int, band_height: int) -> list[str]:
+        """Return a picture with a band of rows for each rank, and a white outline."""
+        size = 3 * band_height
+        bands = [rectangle(x - 2, y - 2, size + 3, size + 3, "white")]
+        for rank, color in enumerate(RANK_COLORS):
+            bands.append(rectangle(x, y + band_height * rank, size - 1, band_height - 1, color))
+        return bands
+
+    parts = []
+    for x, name in zip(RANK_CENTERS, ("one text", "one image", "one video"), strict=True):
+        parts.append(label(x, 24, name, style=BOLD))
+    for token, owner in enumerate((0, 0, 1, 1, 2, 2, 2, 2, 1, 1, 0, 0)):  # This is zigzag order.
+        line, column = divmod(token, 4)
+        parts.append(card(35 + 30 * column, 62 + 34 * line, 28, str(token), RANK_COLORS[owner]))
+    parts += frame(161, 47, band_height=33)
+    for depth in (2, 1, 0):
+        parts += frame(291 + 12 * depth, 71 - 12 * depth, band_height=25)
+    parts.append(rectangle(16, 164, NARROW - 32, 1, GRAY))
+    for rank, color in enumerate(RANK_COLORS):
+        parts.append(rectangle(96 + 84 * rank, 180, 14, 14, color))
+        parts.append(label(136 + 84 * rank, 187, f"rank {rank}", color, BOLD))
+    write_svg("split_sample.svg", NARROW, GALLERY_HEIGHT, *parts)
+
+
 if __name__ == "__main__":
     IMAGES.mkdir(exist_ok=True)
     draw_halo()
@@ -332,3 +468,10 @@ if __name__ == "__main__":
     draw_call()
     draw_context_parallel()
     draw_domain_parallel()
+    draw_global_batch()
+    draw_evaluation()
+    draw_pipeline()
+    draw_rank_local()
+    draw_ring_attention()
+    draw_gradcheck()
+    draw_split_sample()
