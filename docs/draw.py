@@ -132,7 +132,7 @@ def draw_exchange() -> None:
     xs, y = (110, 270, 430, 590), 106
     parts = [
         '<text x="350" y="38" font-family="Menlo, Consolas, DejaVu Sans Mono, monospace"'
-        f' font-size="16" fill="{DARK}">exchange.exchange(<tspan fill="{ORANGE}">to_left=a</tspan>,'
+        f' font-size="16" fill="{DARK}">ring.exchange(<tspan fill="{ORANGE}">to_left=a</tspan>,'
         f' <tspan fill="{BLUE}">to_right=b</tspan>)</text>'
     ]
     for left, right in pairwise(xs):
