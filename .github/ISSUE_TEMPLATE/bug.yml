@@ -26,7 +26,7 @@ body:
       label: The doctor's report
       description: >-
         Run the doctor in place of your script, so that it checks your GPUs, for example with
-        `torchrun --standalone --nproc-per-node 2 -m collectives doctor`. It takes under a minute.
+        `torchrun --standalone --local-addr 127.0.0.1 --nproc-per-node 2 -m collectives doctor`. It takes under a minute.
         The report contains the names and addresses of your hosts, which you may replace.
       render: text
     validations:
@@ -37,4 +37,5 @@ body:
       label: Other versions
       description: >-
         The report lists torch and your GPUs. Add the versions of Lightning or transformers if you
-        use them.
+        use them, and for a problem on GPUs the output of `nvidia-smi`.
+      render: text

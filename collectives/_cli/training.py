@@ -22,6 +22,7 @@ from ..nn import ClipLoss
 
 _STEPS = 3  # DDP rebuilds its buckets in the second step, and calls are cached after the first.
 _WIDTH = 8
+_LARGE_BATCH = 2**15  # The rows of all ranks. They take 2 MiB, and so the paths of large messages.
 _TOLERANCE = 1e-9  # The job runs in float64, to which TF32 does not apply.
 _TIMED_CALLS = 20
 
@@ -33,12 +34,12 @@ _TIMED_CALLS = 20
 
 def _exchange(ring: Exchange, x: Tensor) -> Tensor:
     from_left, from_right = ring.exchange(to_left=x.sin(), to_right=x.cos())
-    return (x * from_left * from_right).sum()
+    return (x * (from_left - 2 * from_right)).sum()
 
 
 def _exchange_alone(parts: list[Tensor]) -> Tensor:
     x = torch.stack(parts)
-    return (x * x.cos().roll(1, 0) * x.sin().roll(-1, 0)).sum()
+    return (x * (x.cos().roll(1, 0) - 2 * x.sin().roll(-1, 0))).sum()
 
 
 def _all_gather(ring: Exchange, x: Tensor) -> Tensor:
@@ -87,8 +88,10 @@ def check_gradients(
     """Train a layer under DDP, and compare the gradient of each step with one CPU process."""
     layer = nn.Linear(_WIDTH, _WIDTH, bias=False, device=ring.device, dtype=torch.float64)
     model = DistributedDataParallel(layer)
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
-    sizes = [2 + rank % 3 if is_uneven else 2 for rank in range(ring.size)]
+    optimizer = torch.optim.SGD(model.parameters(), lr=1e-5)
+    sizes = [_LARGE_BATCH // ring.size + 1] * ring.size
+    if is_uneven:  # These losses compare all pairs of rows, so their batches are small.
+        sizes = [2 + rank % 3 for rank in range(ring.size)]
     generator = torch.Generator().manual_seed(0)  # Every rank draws the batches of all ranks.
     errors = []
     for step in range(1, _STEPS + 1):

@@ -76,10 +76,10 @@ class ModuleWithOwnGroup(demo.Module):
     def setup(self, stage: str) -> None:  # noqa: ARG002
         groups = [dist.new_group(members) for members in ([0, 2], [1, 3])]
         adapter = LightningAdapter(self, group=groups[self.global_rank % 2])
-        self.exchange = Exchange(Ring, adapter)
+        self.ring = Exchange(Ring, adapter)
 
     def on_train_start(self) -> None:
-        assert (self.exchange.rank, self.exchange.size) == (self.global_rank // 2, 2)
+        assert (self.ring.rank, self.ring.size) == (self.global_rank // 2, 2)
 
 
 @pytest.mark.slow

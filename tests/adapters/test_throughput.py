@@ -60,8 +60,8 @@ def test_the_readme_model_runs_with_a_throughput_monitor(rank: int, tmp_path: Pa
             with torch.device("meta"):
                 model = Model()
                 counts = count_flops(model)
-                assert model.exchange.device.type == "cpu"
-                model.exchange = ByHand
+                assert model.ring.device.type == "cpu"
+                model.ring = ByHand
                 assert counts == count_flops(model) == [512, 1024]
             self.flops_per_batch = counts[1]
 
@@ -74,6 +74,6 @@ def test_the_readme_model_runs_with_a_throughput_monitor(rank: int, tmp_path: Pa
     )
     model = Model()
     trainer.fit(model, iter(torch.randn(4, 8, 8)))
-    assert model.exchange.stats()["exchanges"] == 8
+    assert model.ring.stats()["exchanges"] == 8
     if rank == 0:
         assert trainer.logged_metrics["train/device/flops_per_sec"] > 0

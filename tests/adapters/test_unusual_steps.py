@@ -44,19 +44,19 @@ class Encoder(nn.Module):
     def __init__(self, exchange: Exchange) -> None:
         super().__init__()
         self.layer = linear(0)
-        self.exchange = exchange
+        self.ring = exchange
 
     def forward(self, x: Tensor) -> Tensor:
         y = torch.tanh(self.layer(x))
-        received = self.exchange.shift(y)
-        return (y * received if self.exchange.rank else y).mean()
+        received = self.ring.shift(y)
+        return (y * received if self.ring.rank else y).mean()
 
 
 class Model(LightningModule):
     def __init__(self) -> None:
         super().__init__()
-        self.exchange = Exchange(Ring, LightningAdapter(self), timeout=20)
-        self.encoder = Encoder(self.exchange)
+        self.ring = Exchange(Ring, LightningAdapter(self), timeout=20)
+        self.encoder = Encoder(self.ring)
 
     def training_step(self, x: Tensor) -> Any:
         return self.encoder(x)
@@ -118,7 +118,7 @@ def check_constant_loss(case: str, rank: int, size: int, **options: Any) -> None
         return linear(1) if case == "head" else nn.Identity()
 
     def forward(self: Any, x: Tensor) -> Any:
-        send = self.exchange.all_gather if case == "all_gather" else self.exchange.shift
+        send = self.ring.all_gather if case == "all_gather" else self.ring.shift
         return send(self.encoder.layer(x))
 
     def training_step(self: Any, x: Tensor, batch_idx: int) -> Any:
@@ -126,7 +126,7 @@ def check_constant_loss(case: str, rank: int, size: int, **options: Any) -> None
         loss = self.head(y).square().mean()
         if rank in skipping[batch_idx]:
             loss = torch.zeros((), requires_grad=True)
-        return self.exchange.join(loss) if case == "joined" else loss
+        return self.ring.join(loss) if case == "joined" else loss
 
     model = make_model(forward=forward, training_step=training_step)
     model.head = make_head()
@@ -231,7 +231,7 @@ def test_skipped_batch_is_freed_although_an_earlier_callback_exchanges(rank: int
 @pytest.mark.ranks(2, 3, timeout=60)
 def test_rank_that_exits_delivers_its_last_sum(rank: int, world_size: int) -> None:
     def on_train_batch_end(self: Any, *_: object) -> None:
-        pending = self.exchange.all_reduce(torch.ones(1_000_000), async_op=True)
+        pending = self.ring.all_reduce(torch.ones(1_000_000), async_op=True)
         if rank == 0:
             assert pending.wait().eq(world_size).all()
         sys.exit(3)  # A scheduler may requeue a job that has a certain code.
@@ -250,7 +250,7 @@ def test_uneven_validation_streams_may_end_inside_a_step(rank: int) -> None:
         next(dataloader_iter)
 
     def count_ranks(self: Any) -> None:
-        assert self.exchange.all_reduce(1) == 2
+        assert self.ring.all_reduce(1) == 2
 
     model = make_model(validation_step=validation_step, on_validation_epoch_end=count_ranks)
     make_trainer(max_epochs=2).fit(model, loader(rank), Stream())
@@ -357,7 +357,7 @@ def test_advice_for_several_backward_passes_is_exact(strategy: str, rank: int) -
         assert_gradients(model, factors)
 
     def joined_loss(self: Any, x: Tensor) -> Any:
-        return self.exchange.join(self.encoder(x))
+        return self.ring.join(self.encoder(x))
 
     pairs = torch.stack(batches(rank)).unflatten(0, (2, 2))
     check(pairs, [1, 1, 1, 1], training_step=step_of_guide("self.compute_loss("))

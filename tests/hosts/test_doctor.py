@@ -143,7 +143,7 @@ def test_mixed_address_families() -> None:
 def test_nccl_job_with_a_loopback_hostname_only_warns() -> None:
     with Cluster(2, own_address="127.0.1.1") as cluster:
         report = diagnose(cluster)
-        assert "no problems warning a gloo process group would use 127.0.1.1" in report
+        assert "no problems on GPUs warning a gloo process group would use 127.0.1.1" in report
         assert suggested_variable(report) == {"GLOO_SOCKET_IFNAME": "eth0"}
         assert f" {cluster.address(1)} 1 of 1 cuda:1 " in report
 

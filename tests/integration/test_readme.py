@@ -73,10 +73,7 @@ def test_snippet_runs_as_shown(name: str, tmp_path: Path, monkeypatch: pytest.Mo
 
 @pytest.mark.matrix
 def test_pretrained_snippet_runs_as_shown(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """This is the example to which the README's section on ``parallel`` links.
-
-    It downloads the model.
-    """
+    """This example of ``parallel`` downloads its model."""
     pytest.importorskip("trl")
     monkeypatch.chdir(tmp_path)
     install_line, code, _ = (code for _, code in blocks("docs/parallel/hf_trainer.md"))
