@@ -59,7 +59,8 @@ def companion(exchange: Exchange) -> Exchange:
     steps, a rank may write a checkpoint, so it has the timeout of the process group.
     """
     settings = exchange._endpoint.settings
-    return Exchange(settings.topology, _WithoutSteps(exchange._adapter), verify=settings.verify)
+    adapter = _WithoutSteps(exchange._adapter)
+    return Exchange(settings.topology, adapter, name="checks of the parts", verify=settings.verify)
 
 
 def world_exchange(device: torch.device) -> Exchange:
