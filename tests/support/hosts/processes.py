@@ -197,7 +197,8 @@ def _call(main: Callable[[], object]) -> int:
 def _redirect_descriptors(log: Path, foreign_descriptors: Collection[int]) -> None:
     # Closing a descriptor would free its number while an inherited object still refers to it.
     null = os.open(os.devnull, os.O_RDWR)
-    for descriptor in foreign_descriptors:
+    # A descriptor may have been closed since it was listed, so that `null` now has its number.
+    for descriptor in set(foreign_descriptors) - {null}:
         os.dup2(null, descriptor, inheritable=False)
     os.dup2(null, 0)
 
