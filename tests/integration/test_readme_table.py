@@ -83,9 +83,9 @@ def copied_exchange(_: Any, x: Tensor) -> Tensor:
 
 
 RIVALS: dict[str, Call] = {
-    "`self.all_gather(sync_grads=True)`": lightning_gather,
+    "Lightning's gather with gradients": lightning_gather,
     "torch's functional all-gather": functional_gather,
-    "The copied `neighbour_exchange_bidir`": copied_exchange,
+    "The function copied from open_clip": copied_exchange,
 }
 
 
