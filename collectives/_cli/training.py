@@ -22,7 +22,7 @@ from ..nn import ClipLoss
 
 _STEPS = 3  # DDP rebuilds its buckets in the second step, and calls are cached after the first.
 _WIDTH = 8
-_LARGE_BATCH = 2**15  # The rows of all ranks. They take 2 MiB, and so the paths of large messages.
+_LARGE_BATCH = 2**15  # The rows of all ranks. At 2 MiB in all, a few ranks send large messages.
 _TOLERANCE = 1e-9  # The job runs in float64, to which TF32 does not apply.
 _TIMED_CALLS = 20
 
@@ -95,7 +95,9 @@ def check_gradients(
     generator = torch.Generator().manual_seed(0)  # Every rank draws the batches of all ranks.
     errors = []
     for step in range(1, _STEPS + 1):
-        batches = [torch.randn(size, _WIDTH, generator=generator).double() for size in sizes]
+        # In float32, hosts with different CPUs could round the draws by more than the tolerance.
+        samples = torch.randn(sum(sizes), _WIDTH, generator=generator, dtype=torch.float64)
+        batches = samples.split(sizes)
         optimizer.zero_grad()
         features = model(batches[ring.rank].to(ring.device))
         ring.join(own_loss(ring, features)).backward()
