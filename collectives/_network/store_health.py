@@ -3,6 +3,9 @@
 A store whose host is lost or suspended blocks its clients indefinitely, and a distant one takes a
 round trip for each request. A rank that is failing or exiting can wait for neither, so it keeps
 track of how long the store usually takes, and of whether a request is overdue.
+
+A store that has ended, usually with rank 0, must be left alone. For each request that fails, torch
+logs a C++ stack trace, even if the job is healthy.
 """
 
 from __future__ import annotations
@@ -25,6 +28,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 _MISSING = "\0missing"
+_POLL_INTERVAL = 0.005  # In seconds.
 
 
 def read_key(store: Store, key: str) -> bytes | None:
@@ -45,6 +49,7 @@ class StoreHealth:
     def __init__(self) -> None:
         self._round_trip: float | None = None
         self._due: dict[object, float] = {}  # When each request in flight should have returned.
+        self._is_closed = False
 
     @property
     def round_trip(self) -> float:
@@ -60,14 +65,32 @@ class StoreHealth:
 
     @contextmanager
     def waiting(self, requests: int = 1) -> Iterator[None]:
-        """Record that the calling thread makes up to this many requests, one after the other."""
+        """Record that the calling thread makes up to this many requests, one after the other.
+
+        Raises:
+            DistNetworkError: :meth:`close` has been called, or the connection has been lost.
+        """
         token = object()
         seconds = patience(requests * self.round_trip)
         self._due[token] = time.monotonic() + seconds
         try:
+            self._check_open()  # With the token in place, close() cannot overlook this request.
             yield
+        except dist.DistNetworkError:
+            self._is_closed = True  # torch's client never connects again.
+            raise
         finally:
             del self._due[token]
+
+    def _check_open(self) -> None:
+        if self._is_closed:
+            raise dist.DistNetworkError("the connection to the store is closed")
+
+    def close(self) -> None:
+        """Refuse further requests, and wait until those in flight have returned or are overdue."""
+        self._is_closed = True
+        while self._due and not self.is_silent:
+            time.sleep(_POLL_INTERVAL)
 
     def read(self, store: Store, key: str) -> bytes | None:
         """Call :func:`read_key`, and measure the round trip."""

@@ -8,9 +8,11 @@ import threading
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from torch.distributed import (  # type: ignore[attr-defined]  # not in __all__
+    DistNetworkError,
     FileStore,
     PrefixStore,
     Store,
@@ -76,3 +78,35 @@ def test_silent_store_is_waited_for_once_and_used_again_when_it_recovers() -> No
     recovered.set()
     blocked.join()
     assert health.attempt(request) == "answer"
+
+
+def test_store_that_has_gone_gets_one_request() -> None:
+    """For each request that fails, torch logs a stack trace."""
+    server = TCPStore("127.0.0.1", 0, is_master=True, use_libuv=not IS_WINDOWS)
+    client = mock.Mock(wraps=TCPStore("127.0.0.1", server.port, use_libuv=not IS_WINDOWS))
+    del server
+    health = StoreHealth()
+    for _ in range(3):
+        with pytest.raises(DistNetworkError):
+            health.read(client, "key")
+    assert len(client.method_calls) == 1
+
+
+def test_closing_waits_for_the_request_in_flight() -> None:
+    health = StoreHealth()
+    closing = threading.Thread(target=health.close)
+    with health.waiting():
+        closing.start()
+        closing.join(timeout=0.1)
+        assert closing.is_alive() or health.is_silent
+    closing.join()
+    with pytest.raises(DistNetworkError), health.waiting():
+        pass
+
+
+@pytest.mark.slow
+def test_closing_does_not_wait_for_a_silent_store() -> None:
+    health = StoreHealth()
+    with health.waiting():
+        health.close()
+        assert health.is_silent
