@@ -90,7 +90,8 @@ def slow_on_linux(test: Callable[[Start], None]) -> Callable[[Start], None]:
 
 # ---- the README ----------------------------------------------------------------------------------
 
-PRINT_BIAS = "print('bias', model.module.bias.grad.tolist())"
+# This prints one string, because the writes of ranks that share a log would interleave.
+PRINT_BIAS = "print(f'bias {model.module.bias.grad.tolist()}')"
 
 
 def test_readme_lightning(start: Start) -> None:
