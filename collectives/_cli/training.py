@@ -22,7 +22,8 @@ from ..nn import ClipLoss
 
 _STEPS = 3  # DDP rebuilds its buckets in the second step, and calls are cached after the first.
 _WIDTH = 8
-_LARGE_BATCH = 2**15  # The rows of all ranks. At 2 MiB in all, a few ranks send large messages.
+# The rows of all ranks together take 2 MiB, so a job with few ranks also tests large messages.
+_LARGE_BATCH = 2**15
 _TOLERANCE = 1e-9  # The job runs in float64, to which TF32 does not apply.
 _TIMED_CALLS = 20
 
