@@ -10,13 +10,14 @@ import time
 
 from tests.support import cuda_emulator
 
+from .endings import ENDINGS
 from .harness import ACCELERATOR, CPU_TRANSPORTS, Fault, run_faults
 from .table import FAULTS
 
 
 def serve_pytest() -> None:
     """Read (name, transport) pairs from stdin, and print each run's failed checks as JSON."""
-    by_name = {fault.name: fault for fault in FAULTS}
+    by_name = {fault.name: fault for fault in (*FAULTS, *ENDINGS)}
     cases = [(by_name[name], transport) for name, transport in json.load(sys.stdin)]
     for run in run_faults(cases, quick=True):
         print(json.dumps([run.fault.name, run.transport, run.problems()]), flush=True)
