@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 import subprocess
 import sys
 import threading
@@ -90,6 +91,25 @@ def test_store_that_has_gone_gets_one_request() -> None:
         with pytest.raises(DistNetworkError):
             health.read(client, "key")
     assert len(client.method_calls) == 1
+
+
+def test_store_that_is_watched_gets_no_request_once_it_has_gone() -> None:
+    server = TCPStore("127.0.0.1", 0, is_master=True, use_libuv=not IS_WINDOWS)
+    store = PrefixStore("prefix", TCPStore("localhost", server.port, use_libuv=not IS_WINDOWS))
+    health = StoreHealth(store)
+    assert health.read(store, "key") is None
+    del server
+    with pytest.raises(DistNetworkError), health.waiting():
+        pass
+
+
+def test_store_stays_in_use_if_only_the_idle_connection_closes() -> None:
+    store = TCPStore("127.0.0.1", 0, is_master=True, use_libuv=not IS_WINDOWS)
+    store.set("key", "value")
+    health = StoreHealth(store)
+    assert health._probe is not None
+    health._probe._socket.shutdown(socket.SHUT_RDWR)
+    assert health.read(store, "key") == b"value"
 
 
 def test_closing_waits_for_the_request_in_flight() -> None:

@@ -1,0 +1,72 @@
+"""Pytest plugin: the fixture ``start`` runs a script in the background, also on Windows."""
+
+from __future__ import annotations
+
+import os
+import socket
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from tests.support.docs import ROOT
+
+# This limit only ends a hang. Under Wine on a busy machine, Lightning takes minutes to start.
+LIMIT_SECONDS = 600
+
+
+class Process:
+    """A Python script that runs in the background, with its output in a file."""
+
+    def __init__(self, path: Path, **variables: str) -> None:
+        self._log = path.with_suffix(f".{variables.get('RANK', '0')}.log")
+        environment = {**os.environ, "PYTHONPATH": str(ROOT), "OMP_NUM_THREADS": "1", **variables}
+        if sys.platform == "darwin":  # The name of a Mac often does not resolve.
+            environment.setdefault("GLOO_SOCKET_IFNAME", "lo0")
+        with self._log.open("wb") as log:
+            self._process = subprocess.Popen(
+                [sys.executable, path], cwd=path.parent, env=environment, stdout=log, stderr=log
+            )
+
+    def finish(self) -> str:
+        """Wait until the script has succeeded, and return its output."""
+        try:
+            status: int | str = self._process.wait(LIMIT_SECONDS)
+        except subprocess.TimeoutExpired:
+            status = "still running"
+        output = self._log.read_text(errors="replace")
+        assert status == 0, output
+        return output
+
+    def kill(self) -> None:
+        self._process.kill()
+        self._process.wait()
+
+
+Start = Callable[..., Process]
+
+
+@pytest.fixture
+def start(tmp_path: Path) -> Iterator[Start]:
+    """A function that starts code in a new process, which ends with the test at the latest."""
+    with ExitStack() as stack:
+
+        def start(code: str, **variables: str) -> Process:
+            path = tmp_path / "script.py"
+            if not path.exists():  # Another rank may be reading it.
+                path.write_text(code, encoding="utf-8")
+            process = Process(path, **variables)
+            stack.callback(process.kill)
+            return process
+
+        yield start
+
+
+def start_two_ranks(start: Start, code: str) -> list[Process]:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        port = listener.getsockname()[1]
+    job = {"WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port)}
+    return [start(code, RANK=rank, LOCAL_RANK=rank, **job) for rank in "01"]
