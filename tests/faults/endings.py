@@ -80,6 +80,14 @@ class Ending:
         is_last = self.leaver == self.late and self.is_very_late
         return self.form == BLOCK and self.way in CAUSES and not is_last
 
+    def races_with_store(self, rank: int) -> bool:
+        """Return whether the store may end in the middle of a request, which torch then logs."""
+        if self.has_torchrun or rank == 0:
+            return False
+        if self.is_very_late:
+            return self.late not in (0, rank)
+        return self.form != BLOCK or self.way != "returns"
+
     def to_fault(self) -> Fault:
         outcomes = dict.fromkeys(range(SIZE), WAYS["returns"])
         if self.is_failure_seen:
@@ -87,6 +95,8 @@ class Ending:
             outcomes = dict.fromkeys(range(SIZE), Expected((PeerLost,), 5.0, (cause,)))
         outcomes[self.leaver] = WAYS[self.way]
         outcomes[self.late] = replace(outcomes[self.late], flags=("saved",))
+        for rank in filter(self.races_with_store, range(SIZE)):
+            outcomes[rank] = replace(outcomes[rank], is_silent=False)
         return Fault(
             str(self), self.run, overrides=outcomes, size=SIZE, external_store=self.has_torchrun
         )
