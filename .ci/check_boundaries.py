@@ -29,7 +29,16 @@ RANK_IN_MESSAGE = re.compile(r"\(rank \{\} of ")
 OWNED_STATE = re.compile(r"communicator(\.connection|\.step)?$|\._connection$")
 # Public standard-library API that starts with an underscore.
 STANDARD_NAMES = frozenset(
-    {"_asdict", "_current_frames", "_exit", "_fields", "_getframe", "_make", "_replace"}
+    {
+        "_asdict",
+        "_current_frames",
+        "_exit",
+        "_fields",
+        "_getframe",
+        "_is_gil_enabled",
+        "_make",
+        "_replace",
+    }
 )
 # A line with this comment uses a private attribute of a package other than PyTorch.
 OTHER_PACKAGE = re.compile(

@@ -320,7 +320,7 @@ def test_waiting_rank_names_the_missing_join(
             (tmp_path / "warning").write_text(text % arguments)
             os._exit(0)
 
-    monkeypatch.setattr(heartbeat, "_WARN_AFTER", 2.0)
+    monkeypatch.setattr(heartbeat, "WARN_AFTER", 2.0)
     monkeypatch.setattr(heartbeat._log, "warning", save_and_exit)
     if case == "fine-tuning":
         model = FineTuner(save_untrained(tmp_path), has_adapter=False)
