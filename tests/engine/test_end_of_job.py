@@ -105,6 +105,7 @@ def test_torchrun_lets_a_failed_rank_save_in_a_finally_clause(tmp_path: Path) ->
                     raise ValueError("the evaluation has failed")
         finally:
             if rank == 0:
+                dist.destroy_process_group()
                 time.sleep(8)
                 Path("saved").touch()
         """

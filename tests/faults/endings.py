@@ -1,10 +1,11 @@
 """The ways in which a job can end, each beside the same job in plain torch.
 
 Three ranks make their last call. One of them is late: it goes on working, and saves a file. Either
-that rank or an early rank then leaves in one of five ways, and the other two ranks return.
+that rank or an early rank then leaves in one of six ways, and the other two ranks return.
 
-The file is always saved. Each rank also has the outcome that it has in plain torch, and is as
-silent, with one difference: the end of the adapter's block raises if a peer has crashed or raised.
+The late rank must save its file. Each rank must also have the outcome that it has in plain torch,
+except that the end of the adapter's block raises if a crash or an exception has ended a peer.
+Unless the store ends in the middle of a request, a healthy rank logs no stack trace.
 
 torchrun is imitated by a store in another process. The real torchrun also kills all ranks once a
 rank fails, which ``tests/engine/test_end_of_job.py`` covers.
@@ -18,7 +19,7 @@ import signal
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 
 import torch
@@ -41,6 +42,7 @@ WAYS = {
     "exits with 0": Expected((SystemExit,), exit_code=0, is_silent=True),
     "exits with 3": Expected((SystemExit,), exit_code=3, is_silent=True),
     "raises": Expected((ValueError,)),
+    "raises and catches": Expected(is_silent=True),
     "is killed": Expected(exit_code=-signal.SIGKILL),
 }
 # What the other ranks say about a rank that leaves in this way.
@@ -88,21 +90,31 @@ class Ending:
             return self.late not in (0, rank)
         return self.form != BLOCK or self.way != "returns"
 
-    def to_fault(self) -> Fault:
-        outcomes = dict.fromkeys(range(SIZE), WAYS["returns"])
-        if self.is_failure_seen:
+    def expect(self, rank: int) -> Expected:
+        """Return the outcome of a rank."""
+        expected = WAYS["returns"]
+        if rank == self.leaver:
+            expected = WAYS[self.way]
+        elif self.is_failure_seen:
             cause = f"rank {self.leaver} {CAUSES[self.way]}"
-            outcomes = dict.fromkeys(range(SIZE), Expected((PeerLost,), 5.0, (cause,)))
-        outcomes[self.leaver] = WAYS[self.way]
-        outcomes[self.late] = replace(outcomes[self.late], flags=("saved",))
-        for rank in filter(self.races_with_store, range(SIZE)):
-            outcomes[rank] = replace(outcomes[rank], is_silent=False)
+            # Only the store tells whether an exception was fatal, and rank 0 may end the store.
+            may_miss_store = not self.has_torchrun and self.late != 0 and rank != 0
+            may_go_on = self.way == "raises" and may_miss_store
+            expected = Expected((PeerLost,), 5.0, (cause,), may_succeed=may_go_on)
+        if rank == self.late:
+            expected = replace(expected, flags=("saved",))
+        if self.races_with_store(rank):
+            expected = replace(expected, is_silent=False)
+        return expected
+
+    def to_fault(self) -> Fault:
+        outcomes = {rank: self.expect(rank) for rank in range(SIZE)}
         return Fault(
             str(self), self.run, overrides=outcomes, size=SIZE, external_store=self.has_torchrun
         )
 
     def run(self, worker: Worker) -> None:
-        with self._job(worker):
+        with suppress(KeyError), self._job(worker):
             self._communicate(worker, group=None)
             if self.has_subgroup:
                 subgroup = dist.new_group([1, 2])
@@ -158,8 +170,12 @@ class Ending:
                 sys.exit(3)
             case "raises":
                 raise ValueError("no disk")
+            case "raises and catches":
+                raise KeyError("no metric")
             case "is killed":
                 os.kill(os.getpid(), signal.SIGKILL)
+            case _:
+                assert self.way == "returns"
 
 
 def _list_endings() -> Iterator[Ending]:
