@@ -1,4 +1,4 @@
-"""Tests under real launchers, and under imitated SLURM and Kubeflow environments.
+"""Tests under real launchers, and under an imitated Kubeflow. tests/slurm has those under SLURM.
 
 Each launch takes seconds, so these tests run only in ``make matrix``.
 """
@@ -25,7 +25,7 @@ import torch
 from tests.support.cells import RUNTIMES, runtimes
 from tests.support.docs import blocks, script
 from tests.support.hosts import Cluster, missing_requirement
-from tests.support.recipe import Recipe, assert_weights_close, reference
+from tests.support.script import check_reports
 
 ROOT = Path(__file__).parents[2]
 TRAIN = ("-m", "tests.support.script")
@@ -90,19 +90,6 @@ def run(folder: Path, *starts: Command) -> str:
     return output
 
 
-def check(folder: Path, size: int = 2, per_host: int = 2, epochs: int = 1) -> None:
-    """Assert that each process had the expected ranks and matches the single-process weights."""
-    expected = reference(Recipe(precision="32-true"), *[size] * epochs)
-    processes = set()
-    for rank in range(size):
-        place, process, weights = torch.load(folder / f"{rank}.pt")
-        node_rank, local_rank = divmod(rank, per_host)
-        assert place == (rank, size, local_rank, node_rank)
-        assert_weights_close(weights, expected, "32-true")
-        processes.add(process)
-    assert len(processes) == size
-
-
 def needs(package: str) -> None:
     if find_spec(package) is None:
         pytest.skip(f"{package} is missing; `make matrix` installs it")
@@ -125,15 +112,6 @@ def torchrun_elastic(runtime: str, train: list[str]) -> list[Command]:
     """Allow one restart. Lightning needs a fresh store for it (pytorch/pytorch#135712)."""
     variables = {} if runtime == "raw" else {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": 1}
     return [([*TORCHRUN, "--max-restarts=1", *train], variables)]
-
-
-def srun(_: str, train: list[str]) -> list[Command]:
-    """Imitate the environment of two SLURM tasks on one node."""
-    job = {"SLURM_JOB_ID": os.getpid(), "SLURM_STEP_ID": 0, "SLURM_JOB_NAME": "train"}
-    job |= {"SLURM_NTASKS": 2, "SLURM_STEP_NUM_TASKS": 2, "SLURM_NTASKS_PER_NODE": 2}
-    job |= {"SLURM_NNODES": 1, "SLURM_STEP_NUM_NODES": 1, "SLURM_NODELIST": "localhost"}
-    places = [{"SLURM_PROCID": r, "SLURM_LOCALID": r, "SLURM_NODEID": 0} for r in range(2)]
-    return [([sys.executable, *train], {**job, **place}) for place in places]
 
 
 def kubeflow(_: str, train: list[str]) -> list[Command]:
@@ -170,7 +148,6 @@ LAUNCHERS: list[tuple[str, Launcher, tuple[str, ...]]] = [
     ("started by the script itself", self_launched, RUNTIMES),
     ("torchrun", torchrun, RUNTIMES),
     (ELASTIC, torchrun_elastic, RUNTIMES),
-    ("SLURM (imitated environment)", srun, RUNTIMES),
     ("Kubeflow (imitated environment)", kubeflow, RUNTIMES),
     ("mpirun", mpirun, RUNTIMES),
     ("Ray Train", ray, RUNTIMES),
@@ -193,7 +170,7 @@ def test_launched_job_matches_single_process(
 ) -> None:
     output = run(tmp_path, *launcher(runtime, [*TRAIN, runtime, str(tmp_path)]))
     elastic, one_per_host = launcher is torchrun_elastic, launcher is kubeflow
-    check(tmp_path, per_host=1 if one_per_host else 2, epochs=1 + elastic)
+    check_reports(tmp_path, per_host=1 if one_per_host else 2, epochs=1 + elastic)
     assert ("exitcode: -9" in output) == elastic
 
 
@@ -222,7 +199,7 @@ def test_launch_from_a_jupyter_kernel(tmp_path: Path) -> None:
     command = [sys.executable, "-c", execute, "--timeout=150", "training.ipynb"]
     run(tmp_path, (command, {"HOME": tmp_path}))
     for runtime in RUNTIMES:
-        check(tmp_path / runtime)
+        check_reports(tmp_path / runtime)
 
 
 # ---- Ray Tune ------------------------------------------------------------------------------------
@@ -321,15 +298,6 @@ def test_port_in_use_raises(runtime: str, busy_port: int, tmp_path: Path) -> Non
 
 
 @pytest.mark.matrix
-@pytest.mark.cell(PORT_IN_USE, "raw")
-def test_port_in_use_raises_in_the_adapter_under_srun(busy_port: int, tmp_path: Path) -> None:
-    save_readme_script("raw", tmp_path)
-    command, variables = srun("raw", ["train.py"])[0]
-    output = run_to_failure(tmp_path, (command, {**variables, "MASTER_PORT": busy_port}))
-    assert re.search(f"ContextError: .*port: {busy_port}, .*{PORT_ERROR}", output), output
-
-
-@pytest.mark.matrix
 @runtimes(PORT_IN_USE)
 def test_remedies_for_a_port_in_use(runtime: str, busy_port: int, tmp_path: Path) -> None:
     save_readme_script(runtime, tmp_path)
@@ -371,7 +339,7 @@ def run_on_both_hosts(cluster: Cluster, *arguments: str, options: Sequence[str] 
 )
 def test_training_on_two_hosts(runtime: str, cluster: Cluster, tmp_path: Path) -> None:
     run_on_both_hosts(cluster, *TRAIN, runtime, str(tmp_path))
-    check(tmp_path, size=4)
+    check_reports(tmp_path, size=4)
 
 
 @pytest.mark.matrix
@@ -387,7 +355,7 @@ def test_two_hosts_restart_after_a_rank_is_killed(cluster: Cluster, tmp_path: Pa
     # Restarts require a dynamic rendezvous.
     options = ["--max-restarts=1", "--rdzv-backend=c10d", "--rdzv-endpoint=host0", "--rdzv-id=job"]
     run_on_both_hosts(cluster, *TRAIN, "raw", str(tmp_path), options=options)
-    check(tmp_path, size=4, epochs=2)
+    check_reports(tmp_path, size=4, epochs=2)
 
 
 # ---- doctor command ------------------------------------------------------------------------------

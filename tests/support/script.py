@@ -19,10 +19,10 @@ import torch
 from collectives import Exchange
 
 from .local_ray import local_ray
-from .recipe import Net, Recipe, full_weights
+from .recipe import Net, Recipe, assert_weights_close, full_weights, reference
 from .runtimes import train
 
-__all__ = ["main"]
+__all__ = ["check_reports", "main"]
 
 
 def report(folder: Path, net: Net) -> None:
@@ -31,6 +31,19 @@ def report(folder: Path, net: Net) -> None:
     context = net.exchange._endpoint.settings.adapter.context()
     ranks = (context.rank, context.size, context.local_rank, context.node_rank)
     torch.save((ranks, os.getpid(), full_weights(net)), folder / f"{context.rank}.pt")
+
+
+def check_reports(folder: Path, size: int = 2, per_host: int = 2, epochs: int = 1) -> None:
+    """Assert that each process had the expected ranks and matches the single-process weights."""
+    expected = reference(Recipe(precision="32-true"), *[size] * epochs)
+    processes = set()
+    for rank in range(size):
+        place, process, weights = torch.load(folder / f"{rank}.pt")
+        node_rank, local_rank = divmod(rank, per_host)
+        assert place == (rank, size, local_rank, node_rank)
+        assert_weights_close(weights, expected, "32-true")
+        processes.add(process)
+    assert len(processes) == size
 
 
 def die_once(mark: Path, net: Net) -> None:

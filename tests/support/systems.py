@@ -15,7 +15,7 @@ import pytest
 IS_WINDOWS = os.name == "nt"
 _TESTS = Path(__file__).parents[1]
 # These name signals that Windows lacks, so they cannot even be imported there.
-_POSIX_ONLY = ["adapters/test_preemption.py", "faults/test_faults.py", "hosts"]
+_POSIX_ONLY = ["adapters/test_preemption.py", "faults/test_faults.py", "hosts", "slurm"]
 
 needs_fork = pytest.mark.skipif(IS_WINDOWS, reason="Windows cannot fork.")
 

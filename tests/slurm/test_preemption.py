@@ -1,0 +1,135 @@
+"""SLURM requeues or cancels the guide's jobs in the middle of an optimizer step."""
+
+from __future__ import annotations
+
+from itertools import product
+from typing import Any
+
+import pytest
+import torch
+
+from collectives import read_checkpoint
+from tests.support.docs import script
+from tests.support.preemption import BATCHES, EPOCHS
+from tests.support.slurm import Cluster, Job
+from tests.support.slurm.guide import GUIDE, REQUEUE, SRUN, SRUN_TORCHRUN, assert_no_own_warning
+
+pytestmark = [pytest.mark.slurm, pytest.mark.timeout(1200)]
+
+RANKS = 4
+STEPS_BEFORE_SIGNAL = 6
+ALL_BATCHES = list(product(range(EPOCHS), range(BATCHES)))
+TRAIN = script(GUIDE, "train_requeue.py")
+PROJECT = """
+from tests.support import preemption
+from tests.support.slurm.model import Model
+
+loader = preemption.loader(**{options})
+"""
+
+
+def write_project(cluster: Cluster, *, interrupt: bool = True, **loader_options: object) -> None:
+    cluster.write("my_project.py", PROJECT.format(options=loader_options))
+    cluster.write("train_requeue.py", TRAIN)
+    if interrupt:
+        cluster.write("interrupt", "")
+
+
+@pytest.fixture(scope="module")
+def uninterrupted() -> Any:
+    """Return the final weights of a job that gets no signal."""
+    with Cluster() as cluster:
+        write_project(cluster, interrupt=False)
+        cluster.submit(REQUEUE).check()
+        weights, batches = torch.load(cluster.home / "0.pt")
+    assert batches == ALL_BATCHES
+    return weights
+
+
+def approach_time_limit(cluster: Cluster, job: Job) -> None:
+    """Shorten a job, so that SLURM sends the signal that the job has asked for."""
+    job.wait_for("WAITING", count=RANKS)
+    cluster.write("pause", "")
+    cluster.run(f"scontrol update job={job.number} EndTime=now+120", as_root=True)
+    job.wait_for("SIGNALED", count=RANKS)
+    # The second attempt would inherit the short limit.
+    cluster.run(f"scontrol update job={job.number} TimeLimit=4:00:00", as_root=True)
+    (cluster.home / "pause").unlink()
+
+
+def check_resumes(cluster: Cluster, job: Job, expected: Any) -> None:
+    output = job.check()
+    assert_no_own_warning(output)
+    assert job.describe()["Restarts"] == "1"
+    assert output.count("WAITING") == RANKS  # The log of the first attempt is kept.
+    for rank in range(RANKS):
+        weights, batches = torch.load(cluster.home / f"{rank}.pt")
+        assert batches == ALL_BATCHES[STEPS_BEFORE_SIGNAL:]
+        torch.testing.assert_close(weights, expected, rtol=0, atol=1e-6)
+
+
+def test_job_is_requeued_before_its_time_limit(uninterrupted: Any, cluster: Cluster) -> None:
+    write_project(cluster)
+    job = cluster.submit(REQUEUE)
+    approach_time_limit(cluster, job)
+    check_resumes(cluster, job, uninterrupted)
+
+
+def test_job_of_submitit_is_requeued(uninterrupted: Any, cluster: Cluster) -> None:
+    write_project(cluster)
+    cluster.write("submit.py", script(GUIDE, "submit.py"))
+    cluster.run("python submit.py")
+    job = cluster.latest_job()
+    approach_time_limit(cluster, job)
+    check_resumes(cluster, job, uninterrupted)
+
+
+def test_forked_workers_survive_the_requeue_signal(uninterrupted: Any) -> None:
+    with Cluster(signals_children=True) as cluster:
+        write_project(cluster, num_workers=1, multiprocessing_context="fork")
+        job = cluster.submit(REQUEUE)
+        job.wait_for("WAITING", count=RANKS)
+        cluster.run(f"scancel --signal=USR1 {job.number}")
+        check_resumes(cluster, job, uninterrupted)
+
+
+@pytest.mark.parametrize("batch_script", [SRUN, SRUN_TORCHRUN], ids=["srun", "srun torchrun"])
+def test_scancel_leaves_a_checkpoint(batch_script: str, cluster: Cluster) -> None:
+    write_project(cluster)
+    callbacks = "Preemption(), L.pytorch.callbacks.OnExceptionCheckpoint('.')"
+    cluster.write("train.py", TRAIN.replace("Preemption()", callbacks))
+    job = cluster.submit(batch_script)
+    job.wait_for("WAITING", count=RANKS)
+    cluster.run(f"scancel {job.number}")
+    output = job.check("CANCELLED")
+    assert_no_own_warning(output)
+    path = cluster.home / "on_exception.ckpt"
+    assert path.exists(), output
+    (checkpoint,) = read_checkpoint(path)
+    assert checkpoint["global_step"] == STEPS_BEFORE_SIGNAL
+
+
+WITHOUT_RESET = """
+import submitit
+
+
+def train():
+    import lightning as L
+    from adapters.lightning import Preemption
+    from my_project import Model, loader
+
+    L.Trainer(num_nodes=2, devices=1, max_epochs=1, callbacks=[Preemption()]).fit(Model(), loader)
+
+
+executor = submitit.AutoExecutor("logs")
+executor.update_parameters(nodes=2, tasks_per_node=1, timeout_min=240)
+executor.submit(train)
+"""
+
+
+def test_handler_of_submitit_causes_one_warning(cluster: Cluster) -> None:
+    write_project(cluster, interrupt=False)
+    cluster.write("submit.py", WITHOUT_RESET)
+    cluster.run("python submit.py")
+    output = cluster.latest_job().check()
+    assert output.count("Preemption: submitit handles SIGUSR2") == 1, output

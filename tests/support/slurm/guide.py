@@ -1,0 +1,28 @@
+"""The shell scripts of the guide to launching, as they are printed there."""
+
+from __future__ import annotations
+
+import re
+
+from tests.support.docs import ROOT
+
+GUIDE = "docs/howto/launching.md"
+
+
+def shell_script(heading: str) -> str:
+    """Return the first ``bash`` block below a heading."""
+    page = (ROOT / GUIDE).read_text(encoding="utf-8")
+    _, section = page.split(f"# {heading}\n")
+    scripts: list[str] = re.findall(r"```bash\n(.*?)```", section, re.DOTALL)
+    return scripts[0]
+
+
+def assert_no_own_warning(output: str) -> None:
+    """Assert that no file of the library has issued a Python warning."""
+    assert not re.search(r"/(adapters|collectives)/[\w/]+\.py:\d+: \w*Warning", output), output
+
+
+SRUN = shell_script("SLURM")
+SRUN_TORCHRUN = shell_script("srun with torchrun")
+INTERACTIVE = shell_script("An interactive shell")
+REQUEUE = shell_script("Requeueing")
