@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -72,6 +73,38 @@ IN_POD = {**POD, "RANK": "3", "WORLD_SIZE": "4"}
 )
 def test_find_launch(environ: dict[str, str], expected: Launch | None) -> None:
     assert find_launch(environ) == expected
+
+
+FIRST_TASK = {**SRUN, **env("SLURM_PROCID=0 SLURM_GTIDS=0,1 SLURM_TASK_PID=99999999")}
+SCRIPT = "/bin/bash /var/spool/slurmd/job00086/slurm_script"
+
+
+@pytest.mark.parametrize(
+    ("command", "variables", "is_alone"),
+    [
+        ("/usr/bin/bash", "SLURM_PTY_PORT=1", True),
+        ("zsh -i -l", "SLURM_PTY_PORT=1", True),
+        ("bash", "", False),  # All tasks read their commands from srun's input.
+        ("bash", "SLURM_PTY_PORT=1 SLURM_PROCID=1", False),
+        ("bash -e train.sh", "SLURM_PTY_PORT=1", False),
+        ("train --fast", "SLURM_PTY_PORT=1", False),
+        (SCRIPT, "SLURM_GTIDS=0", True),  # A task has submitted this job.
+        (SCRIPT, "", False),  # The script has run `srun $0`.
+        ("python train.py", "SLURM_GTIDS=0", False),
+    ],
+)
+def test_command_of_a_slurm_task_overrules_its_variables(
+    command: str, variables: str, is_alone: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    files = {Path("/proc/99999999/cmdline"): command.replace(" ", "\0") + "\0"}
+    with monkeypatch.context() as patch:
+        patch.setattr(Path, "read_text", lambda path, **_: files[path])
+        launch = find_launch({**FIRST_TASK, **env(variables)})
+    assert (launch is None) == is_alone
+
+
+def test_variables_count_if_the_slurm_task_is_invisible() -> None:
+    assert find_launch({**FIRST_TASK, "SLURM_PTY_PORT": "1"}) is not None
 
 
 @pytest.mark.parametrize(
