@@ -141,6 +141,8 @@ def test_too_few_tasks_cause_one_warning(cluster: Cluster) -> None:
     cluster.write("train.py", LIGHTNING)
     output = cluster.run("srun --ntasks=1 python train.py")
     assert output.count("expects 2 ranks, but SLURM has started only 1") == 1, output
+    with pytest.raises(AssertionError):  # The tests of healthy jobs would notice this warning.
+        assert_no_own_warning(output)
     assert " 4/4 " in output  # The progress bar shows half of the eight batches.
 
 

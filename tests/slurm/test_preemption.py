@@ -24,12 +24,12 @@ PROJECT = """
 from tests.support import preemption
 from tests.support.slurm.model import Model
 
-loader = preemption.loader(**{options})
+loader = preemption.loader({samples}, **{options})
 """
 
 
 def write_project(cluster: Cluster, *, interrupt: bool = True, **loader_options: object) -> None:
-    cluster.write("my_project.py", PROJECT.format(options=loader_options))
+    cluster.write("my_project.py", PROJECT.format(samples=RANKS * BATCHES, options=loader_options))
     cluster.write("train_requeue.py", TRAIN)
     if interrupt:
         cluster.write("interrupt", "")
