@@ -19,7 +19,8 @@ def shell_script(heading: str) -> str:
 
 def assert_no_own_warning(output: str) -> None:
     """Assert that no file of the library has issued a Python warning."""
-    assert not re.search(r"/(adapters|collectives)/[\w/]+\.py:\d+: \w*Warning", output), output
+    # Lightning omits the category of a warning if the path contains "lightning".
+    assert not re.search(r"/(adapters|collectives)/[\w/]+\.py:\d+: ", output), output
 
 
 SRUN = shell_script("SLURM")
