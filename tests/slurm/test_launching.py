@@ -117,7 +117,8 @@ def test_interactive_shell_of_two_tasks_is_one_process(cluster: Cluster) -> None
         "python -m collectives doctor --timeout=120",
         "srun --overlap python raw.py",  # These two tasks inherit the variables of the terminal.
     ]
-    output = run_in_shell(cluster, "srun --nodes=1 --ntasks-per-node=2 --pty bash", commands)
+    srun = "srun --nodes=1 --ntasks-per-node=2 --pty bash --rcfile .bashrc"
+    output = run_in_shell(cluster, srun, commands)
     assert FINISHED in output
     assert re.findall(r"SIZE (\d)", output) == ["1", "2", "2"]
     assert "doctor: no problems" in output
@@ -126,7 +127,7 @@ def test_interactive_shell_of_two_tasks_is_one_process(cluster: Cluster) -> None
 
 def test_job_that_a_task_submits_is_one_process(cluster: Cluster) -> None:
     cluster.write("raw.py", GATHER)
-    cluster.write("job.sh", "#!/bin/bash\necho TASKS $SLURM_STEP_NUM_TASKS.\npython raw.py")
+    cluster.write("job.sh", "#!/bin/bash\necho TASKS $SLURM_STEP_NUM_TASKS.\nexec python raw.py")
     cluster.write("task.sh", "[ $SLURM_PROCID = 0 ] || sbatch --nodes=1 --ntasks=1 job.sh")
     cluster.run("srun --nodes=2 bash task.sh")
     output = cluster.latest_job().check()
