@@ -84,6 +84,7 @@ SCRIPT = "/bin/bash /var/spool/slurmd/job00086/slurm_script"
     [
         ("/usr/bin/bash", "SLURM_PTY_PORT=1", True),
         ("zsh -i -l", "SLURM_PTY_PORT=1", True),
+        ("bash --rcfile rc", "SLURM_PTY_PORT=1", True),
         ("bash", "", False),  # All tasks read their commands from srun's input.
         ("bash", "SLURM_PTY_PORT=1 SLURM_PROCID=1", False),
         ("bash -e train.sh", "SLURM_PTY_PORT=1", False),
@@ -98,9 +99,24 @@ def test_command_of_a_slurm_task_overrules_its_variables(
 ) -> None:
     files = {Path("/proc/99999999/cmdline"): command.replace(" ", "\0") + "\0"}
     with monkeypatch.context() as patch:
-        patch.setattr(Path, "read_text", lambda path, **_: files[path])
+        patch.setattr(Path, "read_text", lambda path, **_: files.get(path, ""))
         launch = find_launch({**FIRST_TASK, **env(variables)})
     assert (launch is None) == is_alone
+
+
+@pytest.mark.parametrize(("step", "command"), [("batch", "python train.py"), ("0", SCRIPT)])
+def test_daemon_of_a_slurm_task_overrules_its_command(
+    step: str, command: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    files = {
+        Path("/proc/99999999/cmdline"): command.replace(" ", "\0") + "\0",
+        Path("/proc/99999999/status"): "Pid:\t99999999\nPPid:\t77\n",
+        Path("/proc/77/cmdline"): f"slurmstepd: [86.{step}]\0",
+    }
+    with monkeypatch.context() as patch:
+        patch.setattr(Path, "read_text", lambda path, **_: files[path])
+        launch = find_launch({**FIRST_TASK, "SLURM_GTIDS": "0"})
+    assert (launch is None) == (step == "batch")
 
 
 def test_variables_count_if_the_slurm_task_is_invisible() -> None:
