@@ -19,6 +19,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from adapters.lightning import LightningAdapter
 from collectives import Exchange, Ring
+from collectives.nn import global_mean
 
 LATTICE = torch.cartesian_prod(torch.arange(40.0), torch.arange(6.0)).double()
 NUM_ATOMS = len(LATTICE)
@@ -98,12 +99,10 @@ class ForceField(L.LightningModule):
         # This differentiates the sum of all ranks' energies, so it includes forces across the cuts.
         (gradient,) = self.exchange.grad(energy, positions, create_graph=True)
         assert gradient is not None
-        # DDP averages over the ranks, so divide by the mean size of a slab, not by this one's.
-        mean_size = batch[1].numel() / self.exchange.size
-        loss = mse_loss(-gradient, forces, reduction="sum") / mean_size
+        errors = mse_loss(-gradient, forces, reduction="none")
+        loss = global_mean(errors.flatten(), self.exchange)  # The slabs differ in size.
         if self.global_step % 20 == 0:
-            mean_loss = self.exchange.all_reduce(loss.detach(), "mean")
-            self.print(f"step {self.global_step}: mean squared error of the forces {mean_loss:.4f}")
+            self.print(f"step {self.global_step}: mean squared error of the forces {loss:.4f}")
         return loss
 
     def on_train_end(self) -> None:

@@ -18,7 +18,7 @@ from torch.nn.functional import cross_entropy
 
 from adapters.fabric import FabricAdapter
 from collectives import Exchange, Ring
-from collectives.nn import scan_states
+from collectives.nn import global_mean, scan_states
 
 PIXELS, LABELS = (torch.from_numpy(x) for x in load_digits(return_X_y=True))
 NUM_TRAIN, BATCH_SIZE, SEQ_LEN, STATE_DIM = 1500, 100, 64, 64
@@ -59,18 +59,18 @@ def train(fabric: L.Fabric, exchange: Exchange | None, steps: int) -> StateSpace
         batch = (torch.arange(BATCH_SIZE) + BATCH_SIZE * step) % NUM_TRAIN  # Same on every rank.
         pixels, labels = fabric.to_device((PIXELS[batch], LABELS[batch]))
         logits = model(pixels[:, positions], positions)
-        loss = cross_entropy(logits.mT, labels[:, None].expand(-1, len(positions)))
-        # DDP averages over the ranks, so each shard is weighted by its relative length.
-        loss = loss * len(positions) * world_size / SEQ_LEN
+        targets = labels[:, None].expand(-1, len(positions))
+        losses = cross_entropy(logits.mT, targets, reduction="none").flatten()
         optimizer.zero_grad()
         if exchange is None:
+            loss = losses.mean()
             loss.backward()
         else:
+            loss = global_mean(losses, exchange)  # The shards may differ in length.
             fabric.backward(exchange.join(loss))
         optimizer.step()
         if step % 50 == 0:
-            mean = loss if exchange is None else fabric.all_reduce(loss.detach())
-            fabric.print(f"world size {world_size}, step {step}: loss {mean:.4f}")
+            fabric.print(f"world size {world_size}, step {step}: loss {loss:.4f}")
     return module.cpu()
 
 

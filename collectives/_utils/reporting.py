@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple, Protocol
 
+from torch import Tensor
+
 from ..errors import ArgumentError, CollectivesError
 
 
@@ -50,6 +52,13 @@ def rank_error(
     if remedy:
         message = f"{message}; {remedy}"
     return kind(message)
+
+
+def describe_argument(value: object) -> str:
+    """Return the shape, dtype and device of a tensor, or the type of any other value."""
+    if isinstance(value, Tensor):
+        return f"{tuple(value.shape)} {value.dtype} on {value.device}"
+    return type(value).__name__
 
 
 def align(rows: Sequence[Sequence[str]], *, sides: str, gap: str) -> list[str]:

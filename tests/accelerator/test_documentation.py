@@ -6,12 +6,16 @@ import json
 import os
 import re
 import shlex
+from copy import deepcopy
+from itertools import product
 from pathlib import Path
 
 import pytest
 import torch
 
 from adapters.raw_ddp import RawDDPAdapter
+from collectives import Exchange, Ring
+from collectives.nn import global_mean
 from tests.support import accelerator, own_loss
 from tests.support.docs import (
     FILE_NAME,
@@ -22,6 +26,7 @@ from tests.support.docs import (
     run_command,
     run_page,
 )
+from tests.support.means import check_global_mean
 
 
 def python_blocks(page: str, *, scripts: bool) -> list[str]:
@@ -76,9 +81,36 @@ def test_own_loss_on_a_group_that_has_only_nccl(rank: int) -> None:
         own_loss.check_recipe(RawDDPAdapter(), recipe, [4, 0, 3], accelerator.device())
     x = torch.ones(rank, rank + 1, device=accelerator.device())
     guide = own_loss.load_guide()
+    ring = Exchange(Ring, RawDDPAdapter())
     with accelerator.host_syncs() as syncs:
-        guide.gather_batch(guide.pad_tokens(x), rank)
+        guide.gather_batch(guide.pad_tokens(x, ring), ring)
     assert syncs == []
+
+
+@accelerator.ranks(3)
+def test_global_mean_is_exact_without_a_host_sync(rank: int) -> None:
+    for mask_dims, has_exchange in product(range(4), [False, True]):
+        check_global_mean(RawDDPAdapter(), mask_dims, has_exchange)
+    x = torch.ones(rank, 2, device=accelerator.device(), requires_grad=True)
+    with accelerator.host_syncs() as syncs:
+        (global_mean(x).sum() + global_mean(x, mask=x > 0)).backward()
+    assert syncs == []
+
+
+@pytest.mark.slow
+@accelerator.ranks(3)
+def test_sync_batch_norm_before_the_gather(rank: int) -> None:
+    torch.manual_seed(0)
+    inputs = torch.randn(7, 3)
+    reference = torch.nn.Sequential(torch.nn.Linear(3, 4), torch.nn.BatchNorm1d(4))
+    ring = Exchange(Ring, RawDDPAdapter())
+    converted = torch.nn.SyncBatchNorm.convert_sync_batchnorm(deepcopy(reference))
+    model = torch.nn.parallel.DistributedDataParallel(converted.to(ring.device))
+    x = model(inputs.split([4, 0, 3])[rank].to(ring.device))
+    ring.join(ring.all_gather(x).logsumexp(0).sum()).backward()
+    reference(inputs).logsumexp(0).sum().backward()
+    actual, expected = ([x.grad for x in m.parameters()] for m in (model, reference))
+    torch.testing.assert_close(actual, expected, check_device=False)
 
 
 # ---- The README's scripts, started as a user would -----------------------------------------------

@@ -40,8 +40,8 @@ def blocks(page: str) -> list[tuple[str, str]]:
 
 
 def load_function(page: str, name: str) -> Any:
-    """Return the function that a block of a page starts with. The function may use ``torch``."""
-    (code,) = [code for _, code in blocks(page) if code.startswith(f"def {name}(")]
+    """Return the function that a block of a page defines. The function may use ``torch``."""
+    (code,) = [code for _, code in blocks(page) if f"def {name}(" in code]
     namespace: dict[str, Any] = {"torch": torch}
     exec(compile(code, page, "exec"), namespace)
     return namespace[name]

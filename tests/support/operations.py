@@ -14,7 +14,7 @@ from torch import Tensor
 from torch.nn.functional import scaled_dot_product_attention
 
 from collectives import Exchange, Graph, Received, Ring
-from collectives.nn import ring_attention, scan_states
+from collectives.nn import global_mean, ring_attention, scan_states
 from collectives.topology import Topology
 
 
@@ -128,6 +128,9 @@ OPERATIONS: dict[str, Operation] = {
     ),
     "scan_states": Operation(
         lambda e, x: 0 * x + scan_states(x.sin(), x, e), initial_state, exact=False
+    ),
+    "global_mean": Operation(
+        lambda e, x: x - global_mean(x, e), lambda xs, r: xs[r] - torch.cat(xs).mean(0), exact=False
     ),
     "ring_attention": Operation(
         lambda e, x: ring_attention(x[None, None], x[None, None], x.sin()[None, None], e)[0, 0],

@@ -11,16 +11,15 @@ from torch import Tensor
 from torch.nn.functional import normalize, softplus
 from torch.testing import assert_close
 
-from collectives import Adapter, Exchange, Ring, functional
+from collectives import Adapter, Exchange, Ring
 
 from .docs import blocks
 
 PAGE = "docs/howto/own_loss.md"
-RECIPES = ["info_nce", "mask", "simclr", "queue", "nested", "tokens", "sigmoid"]
+RECIPES = ["info_nce", "mask", "simclr", "queue", "tokens", "sigmoid"]
 IDS = [5, 5, 2, 3, 2, 9, 5]
 LENGTHS = [1, 2, 1, 2, 3, 1, 2]
 SCALE = 3.0
-WIDTHS = (2, 5)
 
 
 @cache
@@ -53,11 +52,6 @@ def reference_loss(recipe: str, queries: Tensor, keys: Tensor, queue: Tensor) ->
             return torch.stack(losses).mean()
         case "queue":
             logits = torch.hstack([logits, SCALE * queries @ queue.T])
-        case "nested":
-            cosines = [
-                torch.cosine_similarity(queries[:, None, :w], keys[:, :w], -1) for w in WIDTHS
-            ]
-            return torch.stack([diagonal_loss(SCALE * x) for x in cosines]).sum()
         case "tokens":
             documents = [key.view(3, 2)[:n] for key, n in zip(keys, LENGTHS, strict=True)]
             logits = torch.stack([(queries[:, :2] @ x.T).amax(1) for x in documents], dim=1)
@@ -69,17 +63,16 @@ def reference_loss(recipe: str, queries: Tensor, keys: Tensor, queue: Tensor) ->
     return diagonal_loss(logits)
 
 
-def token_loss(queries: Tensor, keys: Tensor, lengths: list[int], rank: int) -> Tensor:
+def token_loss(queries: Tensor, keys: Tensor, lengths: list[int], ring: Exchange) -> Tensor:
     """Read each key as up to three tokens, and score a query against the best token."""
     guide = load_guide()
     longest = max(lengths, default=0)
     documents = keys.unflatten(1, (3, 2))[:, :longest]
     mask = (torch.arange(longest) < torch.tensor(lengths)[:, None]).to(keys.device)
-    all_documents, targets, average_size = guide.gather_batch(guide.pad_tokens(documents), rank)
-    all_masks = functional.all_gather(guide.pad_tokens(mask))
-    scores = torch.einsum("qf,dtf->qdt", queries[:, :2], all_documents)
-    logits = scores.masked_fill(~all_masks, -torch.inf).amax(2)
-    return torch.nn.functional.cross_entropy(logits, targets, reduction="sum").div(average_size)
+    padded = [guide.pad_tokens(x, ring) for x in (documents, mask)]
+    queries, documents, mask = ring.all_gather((queries, *padded))
+    scores = torch.einsum("qf,dtf->qdt", queries[:, :2], documents)
+    return diagonal_loss(scores.masked_fill(~mask, -torch.inf).amax(2))
 
 
 def check_recipe(
@@ -95,33 +88,30 @@ def check_recipe(
     expected_gradients = torch.autograd.grad(expected, [all_queries, all_keys])
 
     guide = load_guide()
-    exchange = Exchange(Ring, adapter)
-    rank = exchange.rank
-    rows = torch.arange(7).split(sizes)[rank]
+    ring = Exchange(Ring, adapter)
+    rows = torch.arange(7).split(sizes)[ring.rank]
     queries, keys = (x[rows].detach().to(device).requires_grad_() for x in (all_queries, all_keys))
     match recipe:
         case "info_nce":
-            loss = guide.info_nce(queries, keys, rank, SCALE)
+            loss = guide.info_nce(queries, keys, ring, SCALE)
         case "mask":
-            loss = guide.masked_loss(queries, keys, torch.tensor(IDS)[rows].to(device), rank, SCALE)
+            loss = guide.masked_loss(queries, keys, torch.tensor(IDS)[rows].to(device), ring, SCALE)
         case "simclr":
-            loss = guide.simclr_loss(queries, keys, rank, SCALE)
+            loss = guide.simclr_loss(queries, keys, ring, SCALE)
         case "queue":
-            loss, next_queue = guide.queue_loss(queries, keys, queue.to(device), rank, SCALE)
+            loss, next_queue = guide.queue_loss(queries, keys, queue.to(device), ring, SCALE)
             assert_close(next_queue.cpu(), torch.cat([all_keys, queue[:2]]))
             assert not next_queue.requires_grad
-        case "nested":
-            loss = guide.nested_loss(queries, keys, rank, SCALE, WIDTHS)
         case "tokens":
-            loss = token_loss(queries, keys, [LENGTHS[row] for row in rows], rank)
+            loss = token_loss(queries, keys, [LENGTHS[row] for row in rows], ring)
         case "sigmoid":
-            loss = guide.sigmoid_loss(queries, keys, exchange)
+            loss = guide.sigmoid_loss(queries, keys, ring)
         case _:
             raise ValueError(recipe)
-    (loss / len(sizes)).backward()  # DDP would average the gradients.
+    ring.join(loss / len(sizes)).backward()  # DDP would average the gradients.
 
     assert_close(
-        [functional.all_reduce(loss.detach(), "mean"), queries.grad, keys.grad],
+        [loss, queries.grad, keys.grad],
         [expected, *(gradient[rows] for gradient in expected_gradients)],
         rtol=0,
         atol=1e-12,
