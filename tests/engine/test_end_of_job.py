@@ -70,6 +70,18 @@ def test_rank_outlives_its_peer(name: str, late: int, start: Start, tmp_path: Pa
     assert "failed on SocketImpl" not in output
 
 
+def test_error_of_an_earlier_notebook_cell_is_not_fatal(start: Start) -> None:
+    code = """
+        import contextlib
+        sys.last_value = NameError()
+        with contextlib.suppress(ValueError), RawDDPAdapter(device="cpu"):
+            if rank == 1:
+                raise ValueError
+        """
+    outputs = [p.finish() for p in start_two_ranks(start, PRELUDE + textwrap.dedent(code))]
+    assert "leaves its block anyway" in outputs[0]
+
+
 def torchrun(code: str, folder: Path) -> subprocess.CompletedProcess[str]:
     (folder / "script.py").write_text(PRELUDE + textwrap.dedent(code))
     options = ["--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=2"]

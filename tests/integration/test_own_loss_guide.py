@@ -96,6 +96,10 @@ TABLE: dict[str, tuple[Callable[..., Tensor], Callable[..., Tensor]]] = {
     "rows": (lambda x, y: x.mean(0), lambda x, y, e: global_mean(x, e)),
     "elements": (lambda x, y: x.mean(), lambda x, y, e: global_mean(x.flatten(), e)),
     "mask": (lambda x, y: x[y > 0].mean(0), lambda x, y, e: global_mean(x, e, mask=y > 0)),
+    "masked elements": (
+        lambda x, y: x[y > 0].mean(),
+        lambda x, y, e: global_mean(x, e, mask=y > 0).mean(),
+    ),
     "product": (lambda x, y: x.T @ x, lambda x, y, e: e.all_reduce(x.T @ x)),
     "variance": (lambda x, y: x.var(0), variance),
     "ignored labels": (
@@ -128,10 +132,12 @@ def test_row_of_the_table_inside_a_loss(row: str) -> None:
         pytest.param(lambda x, e: 2 + 0 * x.sum(), id="only the gradient"),
     ],
 )
-def test_check_finds_a_wrong_port(port: Callable[..., Tensor]) -> None:
-    x = torch.tensor([1.0, 1.0, 4.0, 0.0], requires_grad=True)
+def test_check_finds_a_wrong_port_of_a_small_loss(port: Callable[..., Tensor]) -> None:
+    x = torch.tensor([1.0, 1.0, 4.0, 0.0], dtype=torch.float64, requires_grad=True)
     with pytest.raises(AssertionError, match="not close"):
-        guide.check_port(lambda x: x[x > 0].mean(), port, (x,), sizes=[2, 2])
+        guide.check_port(
+            lambda x: 1e-8 * x[x > 0].mean(), lambda x, e: 1e-8 * port(x, e), (x,), sizes=[2, 2]
+        )
 
 
 # ---- under DDP -----------------------------------------------------------------------------------
