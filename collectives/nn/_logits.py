@@ -16,6 +16,9 @@ On a GPU, one pass over a tile takes as long as its matrix multiplication. The g
 logits, or *slopes*, are therefore written by hand, which saves passes. Both passes consist of
 differentiable operations. So double backward works, and ``torch.func``, forward-mode AD and an
 exported program can differentiate the forward pass by themselves.
+
+Under forward-mode AD, the forward pass changes no tensor in place. ``torch.func.linearize`` folds
+the constants of that pass, and would lose or repeat such a change.
 """
 
 from __future__ import annotations
@@ -77,6 +80,18 @@ class Logits(NamedTuple):
         """Return a view of the elements of ``x`` that are in the place of own logits."""
         return x.diagonal(self.offset - self.start)
 
+    def fill_own(self, x: Tensor, value: float) -> Tensor:
+        """Return ``x`` with a value in the place of own logits. This may overwrite ``x``."""
+        if forward_ad_active():
+            return x.masked_fill(self.own_mask(x), value)
+        self.own(x).fill_(value)
+        return x
+
+    def own_mask(self, x: Tensor) -> Tensor:
+        """Return which elements of ``x`` are in the place of own logits."""
+        rows, columns = (torch.arange(size, device=x.device) for size in x.shape)
+        return rows[:, None] + self.offset == columns + self.start
+
     def of_columns(self, x: Tensor) -> Tensor:
         """Given one value for each column of the matrix, return the values of the tile."""
         return x[self.start : self.start + len(self.columns)]
@@ -84,7 +99,7 @@ class Logits(NamedTuple):
     def other_positives(self, labels: Tensor) -> Tensor:
         """Return where the row and the column are different pairs with the same label."""
         mask = labels.narrow(0, self.offset, len(self.rows))[:, None] == self.of_columns(labels)
-        self.own(mask).fill_(0)
+        mask = self.fill_own(mask, 0)
         num_negatives = len(self.columns) - mask.size(1)
         return pad(mask, (0, num_negatives))
 
@@ -172,11 +187,13 @@ def _sum_softmax(logits: Logits, num_columns: int) -> tuple[SoftmaxSums, Tensors
 def _sum_softmax_tile(tile: Logits, num_columns: int) -> tuple[SoftmaxSums, Tensors]:
     x = tile.compute()
     dtype = torch.promote_types(x.dtype, torch.float32)
+    if tile.labels is not None and _is_transformed():
+        x = x.to(dtype)  # Autograd then adds up the slopes as precisely as _Softmax.backward does.
     own = tile.own(x).to(dtype, copy=True)
     positives = own.new_empty(0)
     if tile.labels is not None:
         positives = torch.where(tile.other_positives(tile.labels), x, 0).sum(0, dtype=dtype)
-    _hide_own(tile, x)
+    x = _hide_own(tile, x)
     summed_columns = x[:, : max(num_columns - tile.start, 0)]
     row_maxima = _maxima(x, dim=1)
     column_maxima = _maxima(summed_columns, dim=0)
@@ -187,9 +204,9 @@ def _sum_softmax_tile(tile: Logits, num_columns: int) -> tuple[SoftmaxSums, Tens
     return sums, (by_row, by_column)
 
 
-def _hide_own(tile: Logits, x: Tensor) -> None:
+def _hide_own(tile: Logits, x: Tensor) -> Tensor:
     # With -inf, a row that has no other column would give NaN.
-    tile.own(x).fill_(torch.finfo(x.dtype).min)
+    return tile.fill_own(x, torch.finfo(x.dtype).min)
 
 
 def _maxima(x: Tensor, dim: int) -> Tensor:
@@ -199,12 +216,14 @@ def _maxima(x: Tensor, dim: int) -> Tensor:
 
 
 def _exponentiate(x: Tensor, row_maxima: Tensor, column_maxima: Tensor) -> Tensors:
-    """Return the exponentials for the rows, which overwrite ``x``, and for the columns.
+    """Return the exponentials for the rows, which may overwrite ``x``, and for the columns.
 
     One matrix cannot serve both, because a whole column may be far below the maxima of the rows.
     """
-    by_column = (x[:, : len(column_maxima)] - column_maxima).exp_()
-    return x.sub_(row_maxima[:, None]).exp_(), by_column
+    by_column = x[:, : len(column_maxima)] - column_maxima
+    if forward_ad_active():
+        return (x - row_maxima[:, None]).exp(), by_column.exp()
+    return x.sub_(row_maxima[:, None]).exp_(), by_column.exp_()
 
 
 class _Softmax(torch.autograd.Function):
@@ -230,8 +249,10 @@ class _Softmax(torch.autograd.Function):
         rows, columns, labels, row_maxima, column_maxima, *exponentials = ctx.saved_tensors
         # If this rank ignores its loss, only the sums of the columns have gradients.
         grad = SoftmaxSums(*grads)
-        row_weights = _or_zeros(grad.row_totals, row_maxima).to(rows.dtype)
-        column_weights = _or_zeros(grad.column_totals, column_maxima).to(rows.dtype)
+        # With labels, two terms almost cancel in the slope of a positive, so neither is rounded.
+        dtype = rows.dtype if labels is None else torch.promote_types(rows.dtype, torch.float32)
+        row_weights = _or_zeros(grad.row_totals, row_maxima).to(dtype)
+        column_weights = _or_zeros(grad.column_totals, column_maxima).to(dtype)
         own_slopes = _or_zeros(grad.own, row_maxima)
 
         def find_slopes(tile: Logits) -> Tensor:
@@ -239,14 +260,12 @@ class _Softmax(torch.autograd.Function):
             if exponentials and not torch.is_grad_enabled():
                 by_row, by_column = exponentials
             else:
-                x = tile.compute()
-                _hide_own(tile, x)
+                x = _hide_own(tile, tile.compute())
                 by_row, by_column = _exponentiate(x, row_maxima, tile.of_columns(column_maxima))
             slopes: Tensor = by_row * row_weights[:, None]
             summed_columns = slopes.narrow(1, 0, by_column.size(1))
             summed_columns.addcmul_(by_column, tile.of_columns(column_weights))
             if labels is not None and grad.positives is not None:
-                # These weights keep their precision, because all would be rounded the same way.
                 slopes.addcmul_(tile.other_positives(labels), tile.of_columns(grad.positives))
             own = tile.own(slopes)
             first_row = max(tile.start - tile.offset, 0)
@@ -291,6 +310,8 @@ def _sum_sigmoid(logits: Logits, bias: Tensor) -> tuple[Tensor, Tensor | None]:
 def _negate_positives(tile: Logits, x: Tensor) -> Tensor:
     if tile.labels is not None:
         x = torch.where(tile.other_positives(tile.labels), -x, x)
+    if forward_ad_active():
+        return torch.where(tile.own_mask(x), -x, x)
     tile.own(x).neg_()
     return x
 
