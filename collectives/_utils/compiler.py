@@ -82,6 +82,10 @@ def cached_unless_compiling(function: Callable[P, T]) -> Callable[P, T]:
     def wrapper(*args: P.args, **kwargs: P.kwargs) -> T:
         if torch.compiler.is_dynamo_compiling() or torch.Tensor in map(type, args):
             return function(*args, **kwargs)
-        return cached(*args, **kwargs)  # type: ignore[arg-type]  # arguments are hashable
+        try:
+            return cached(*args, **kwargs)  # type: ignore[arg-type]
+        except TypeError:
+            pass  # The function itself must accept or refuse an unhashable argument.
+        return function(*args, **kwargs)
 
     return wrapper

@@ -2,6 +2,7 @@
 
 These tests look for the faults of caches and of reused buffers. The random programs draw the same
 kinds of calls, but only a table crosses each kind with each operation in every run.
+``test_repeated_arguments.py`` has the valid and invalid forms of every argument.
 """
 
 from __future__ import annotations
@@ -963,37 +964,6 @@ def test_an_invalid_tensor_after_healthy_calls(name: str) -> None:
     assert subclass.startswith("raises ArgumentError")
 
 
-# Each row has valid options, and invalid options. In Python, 1 == 1.0, and both have one hash.
-INVALID_OPTIONS: dict[str, tuple[Options, list[Options]]] = {
-    "shift": (
-        {"offset": 1, "fill": 1},
-        [{"offset": 1.0}, {"fill": 0.5}, {"fill": 2**70}, {"fill": torch.tensor(1)}, {"axis": 1}],
-    ),
-    "exchange": ({"fill": 1}, [{"fill": 0.5}, {"shapes": "any"}]),
-    "permute": ({"pairs": ((0, 1),)}, [{"pairs": ((0, 1.0),)}, {"pairs": ((0, 2),)}]),
-    "halo_exchange": ({"width": 1}, [{"width": 1.0}, {"width": 13}, {"mode": "wrap"}]),
-    "all_gather": ({"dim": 1}, [{"dim": 1.0}, {"dim": 2}, {"sizes": [5, 7]}]),
-    "all_reduce": ({}, [{"op": "mean"}, {"op": "median"}]),
-    "reduce_scatter": ({"sizes": (6, 6)}, [{"sizes": (6.0, 6.0)}, {"sizes": (6, 7)}]),
-    "broadcast": ({"src": 1}, [{"src": 1.0}, {"src": 2}]),
-    "functional.scatter": ({"src": 1}, [{"src": 1.0}, {"src": 2}]),
-}  # fmt: skip
-
-
-@pytest.mark.parametrize("name", INVALID_OPTIONS)
-def test_an_invalid_option_after_healthy_calls(name: str) -> None:
-    entry = ENTRIES[name]
-    valid, changes = INVALID_OPTIONS[name]
-    integers = CONSTANT._replace(dtype=torch.int64).tensor(0)
-
-    def call_with(options: Options) -> Callable[[Exchange], object]:
-        return lambda exchange: entry.call(exchange, integers, **options)
-
-    invalid = [call_with(valid | change) for change in changes]
-    answers = answers_before_and_after(entry.topology, call_with(valid), invalid)
-    assert [text for text in answers if not text.startswith("raises")] == []
-
-
 @pytest.mark.parametrize("name", ["halo_exchange", "halo_reduce"])
 def test_a_shard_that_has_become_too_small(name: str) -> None:
     call = partial(ENTRIES[name].call, width=3)
@@ -1001,16 +971,6 @@ def test_a_shard_that_has_become_too_small(name: str) -> None:
     too_small = x[: 2 if name == "halo_exchange" else 8]
     (text,) = answers_before_and_after(
         OPEN_RING, lambda exchange: call(exchange, x), [lambda exchange: call(exchange, too_small)]
-    )
-    assert text.startswith("raises ArgumentError")
-
-
-def test_a_fill_that_fits_only_the_earlier_dtype() -> None:
-    x = CONSTANT.tensor(0)
-    (text,) = answers_before_and_after(
-        OPEN_RING,
-        lambda exchange: exchange.shift(x, fill=0.5),
-        [lambda exchange: exchange.shift(x.long(), fill=0.5)],
     )
     assert text.startswith("raises ArgumentError")
 
