@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import argparse
 import gc
+import itertools
 import logging
 import os
 import platform
@@ -101,13 +102,13 @@ def record(step: Callable[[], object]) -> list[Entry]:
     return ledger.entries
 
 
-def exchange_job() -> list[Entry]:
+def exchange_job(*, new_shapes: bool = False) -> list[Entry]:
     """Record an exchange with both neighbors, the join and the backward pass."""
     ring = Exchange(Ring, RawDDPAdapter())
-    x = torch.ones(128, requires_grad=True)
+    lengths = itertools.count(128 - WARM_UP_STEPS) if new_shapes else itertools.repeat(128)
 
     def step() -> None:
-        y = x * 2
+        y = torch.ones(next(lengths), requires_grad=True) * 2
         from_left, from_right = ring.exchange(to_left=y, to_right=y)
         ring.join((from_left * from_right).sum()).backward()
 
@@ -145,6 +146,7 @@ def trainer_job() -> list[Entry]:
 
 JOBS: dict[str, tuple[str, Callable[[], list[Entry]]]] = {
     "exchange": ("`exchange`, `join` and backward", exchange_job),
+    "new_shape": ("the same, with a new shape", lambda: exchange_job(new_shapes=True)),
     "all_reduce": ("`functional.all_reduce`", lambda: collective_job(functional.all_reduce)),
     "all_gather": ("`functional.all_gather`", lambda: collective_job(functional.all_gather)),
     "trainer": ("a Trainer step with one `exchange`", trainer_job),

@@ -9,118 +9,20 @@ import os
 import re
 import signal
 import warnings
-from collections.abc import Callable
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple
 
 import pytest
-import torch
 import torch.distributed as dist
-from lightning.pytorch import LightningModule
-from torch import Tensor, nn
-from torch.distributed import _functional_collectives
+from torch import Tensor
 from torch.utils.data import DataLoader
 
-from adapters.lightning import LightningAdapter
-from collectives import Exchange, Ring
-from examples.demo import neighbour_exchange_bidir
 from tests.support.docs import ROOT
 from tests.support.lightnings import make_runtime
+from tests.support.readme_table import CASES, RIVALS, Call, Case, Model, our_exchange, our_gather
 
 pytestmark = pytest.mark.matrix
-
-
-class Case(NamedTuple):
-    """What each of the two ranks does."""
-
-    batch_sizes: tuple[int, int] = (2, 2)
-    dtypes: tuple[torch.dtype, torch.dtype] = (torch.float32, torch.float32)
-    calls: tuple[bool, bool] = (True, True)
-    uses_result: tuple[bool, bool] = (True, True)
-
-    def batch(self, rank: int) -> Tensor:
-        return torch.full((self.batch_sizes[rank], 3), rank + 2.0)
-
-
-CASES = {
-    "All ranks do the same": Case(),
-    "The batch sizes differ": Case(batch_sizes=(2, 3)),
-    "One rank sends fp16, and one bf16": Case(dtypes=(torch.float16, torch.bfloat16)),
-    "One rank's loss ignores the result": Case(uses_result=(True, False)),
-    "Only one rank makes the call": Case(calls=(True, False), uses_result=(True, False)),
-}
-Call = Callable[[Any, Tensor], Tensor]  # A call returns the tensor of the other rank.
-
-
-def other_rows(gathered: Tensor, x: Tensor) -> Tensor:
-    return gathered[len(x) :] if dist.get_rank() == 0 else gathered[: -len(x)]
-
-
-def our_gather(module: Any, x: Tensor) -> Tensor:
-    return other_rows(module.ring.all_gather(x), x)
-
-
-def our_exchange(module: Any, x: Tensor, **options: str) -> Tensor:
-    from_left: Tensor = module.ring.exchange(to_left=x, to_right=x, **options)[0]
-    return from_left
-
-
-def lightning_gather(module: Any, x: Tensor) -> Tensor:
-    return other_rows(module.all_gather(x, sync_grads=True).flatten(0, 1), x)
-
-
-def functional_gather(_: Any, x: Tensor) -> Tensor:
-    functions = vars(_functional_collectives)  # Older versions of torch have only the second name.
-    gather = functions.get("all_gather_single") or functions["all_gather_tensor_autograd"]
-    return other_rows(gather(x, 0, dist.group.WORLD), x)
-
-
-def copied_exchange(_: Any, x: Tensor) -> Tensor:
-    other = 1 - dist.get_rank()
-    return neighbour_exchange_bidir(other, other, x, x)[0]
-
-
-RIVALS: dict[str, Call] = {
-    "Lightning's gather with gradients": lightning_gather,
-    "torch's functional all-gather": functional_gather,
-    "The function copied from open_clip": copied_exchange,
-}
-
-
-class Model(LightningModule):
-    """Checks what a rank receives, and the gradient of what the rank sends."""
-
-    def __init__(self, case: Case, call: Call) -> None:
-        super().__init__()
-        self.case, self.call = case, call
-        self.weight = nn.Parameter(torch.ones(()))
-        self.outcome = "Works"
-        if call not in RIVALS.values():  # The rivals run without our adapter.
-            self.ring = Exchange(Ring, LightningAdapter(self))
-
-    def training_step(self, batch: Tensor) -> Tensor:
-        rank = self.global_rank
-        x = (self.weight * batch).to(self.case.dtypes[rank])
-        x.register_hook(self.check_gradient)
-        loss = x.float().sum()
-        if self.case.calls[rank]:
-            received = self.call(self, x).float()
-            if self.case.uses_result[rank]:
-                loss = loss + 2 * received.sum()
-                if not torch.equal(received, self.case.batch(1 - rank)):
-                    self.outcome = "Silently wrong values"
-        return loss
-
-    def check_gradient(self, gradient: Tensor) -> None:
-        expected = 1 + 2 * self.case.uses_result[1 - self.global_rank]
-        if self.outcome == "Works" and not (gradient == expected).all():
-            is_local = (gradient == 1).all()
-            self.outcome = "Silently drops gradients" if is_local else "Silently wrong gradients"
-
-    def configure_optimizers(self) -> torch.optim.Optimizer:
-        return torch.optim.SGD(self.parameters(), lr=0.0)
 
 
 def train(case: Case, call: Call, rank: int, folder: Path) -> None:
