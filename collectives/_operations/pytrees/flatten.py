@@ -20,6 +20,7 @@ from __future__ import annotations
 
 from collections import OrderedDict, defaultdict, deque, namedtuple
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from copy import deepcopy
 from dataclasses import fields, is_dataclass
 from enum import Enum
 from functools import cached_property
@@ -30,8 +31,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from ..._utils.compiler import disable_compile
 from ..._utils.reporting import Ranked, rank_error
-from ..._utils.torch_internals import pytree
+from ..._utils.torch_internals import pytree, state_dict_metadata, with_metadata
 from ..._utils.values import to_builtin
 
 Scalar = bool | int | float | str | Path
@@ -46,6 +48,10 @@ _NUMPY_SCALARS = (np.bool_, np.integer, np.float16, np.float32, np.float64, np.s
 _STATIC_SCALARS = (str, bytes, int, float, np.generic, Enum, torch.dtype, Path)
 # These only describe how an object was created: by Block[int](...), or as a BatchFeature.
 _IGNORED_ATTRIBUTES = ("__orig_class__", "skip_tensor_conversion")
+# These notes in the metadata of a state dict concern only the rank that has made them: which part
+# of a model the rank holds, and whether the rank has loaded the state dict with assign=True.
+_LOCAL_NOTES = ("rank_local", "assign_to_params_buffers")
+_DEFAULT_NOTES = {"version": 1}
 _Builder = Callable[[list[Any]], Any]
 _Path = tuple[str | int, ...]
 
@@ -378,6 +384,8 @@ def _cannot_flatten(
         remedy = "pass the contents as a dict, or register a pytree node that has them as children"
         if _is_tensordict(tree):
             remedy = "convert the TensorDict or tensorclass with .to_dict()"
+        elif type(tree) is OrderedDict:
+            remedy = "keep only a dict of numbers, strings, lists and dicts there for each module"
         elif is_dataclass(tree) and not node.static:
             remedy = "make it a field or a property, or register the class as a pytree node"
     return rank_error(where, operation, problem, remedy)
@@ -388,6 +396,10 @@ def open_container(node: Any) -> Container | None:
     if _is_tensordict(node):
         return _open_tensordict(node)
     kind = type(node)
+    # Most versions of Dynamo cannot read the attributes of an OrderedDict.
+    has_attributes = kind is OrderedDict and not torch.compiler.is_dynamo_compiling()
+    if has_attributes and state_dict_metadata(node):
+        return _open_state_dict(node)
     registry_key: Any = kind
     is_namedtuple = False
     if kind not in pytree.SUPPORTED_NODES:
@@ -414,6 +426,39 @@ def open_container(node: Any) -> Container | None:
         build=lambda new_children: registered.unflatten_fn(new_children, context),
         unsendable=unsendable,
     )
+
+
+@disable_compile
+def _open_state_dict(node: Mapping[str, Any]) -> Container:
+    """Open a state dict. Without its metadata, modules would load it as their oldest format."""
+    metadata = shared_metadata(node)
+    if metadata is None:
+        return Container([], [], "", list, unsendable=["the objects in the _metadata"])
+    names = list(node)
+    # Ranks may differ in modules such as activations, which have no entries in the state dict.
+    compared = {module: notes for module, notes in metadata.items() if notes != _DEFAULT_NOTES}
+    return Container(
+        children=list(node.values()),
+        keys=_format_keys(names),
+        static=f"<_metadata={_describe(compared, [])}>",
+        build=lambda new_children: _build_state_dict(names, new_children, metadata),
+    )
+
+
+@disable_compile
+def _build_state_dict(names: list[str], children: list[Any], metadata: dict[str, Any]) -> Any:
+    items = dict(zip(names, children, strict=True))
+    return with_metadata(items, deepcopy(metadata))  # load_state_dict may write to the metadata.
+
+
+def shared_metadata(state_dict: object) -> dict[str, Any] | None:
+    """Return a copy of the metadata that travels with a state dict, or ``None`` if it cannot."""
+    metadata = {}
+    for module, notes in state_dict_metadata(state_dict).items():
+        if not isinstance(notes, dict):
+            return None
+        metadata[module] = {key: x for key, x in notes.items() if key not in _LOCAL_NOTES}
+    return deepcopy(metadata) if _is_plain(metadata, depth=0) else None
 
 
 def _is_tensordict(node: object) -> bool:

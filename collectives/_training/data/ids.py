@@ -92,7 +92,7 @@ def _flatten(ids: Any) -> Iterator[Any]:
         # NumPy has no bf16, and a float is refused below.
         ids = ids.tolist() if ids.is_floating_point() else ids.numpy(force=True)
     if type(ids) is np.ndarray and ids.dtype.kind == "i":
-        yield ids.ravel()
+        yield ids.flatten()  # This copies, because a generator may refill the same memory.
     elif type(ids) is int:
         yield ids
     elif isinstance(ids, (str, Path)):

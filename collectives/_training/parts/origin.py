@@ -1,6 +1,7 @@
 """Notes in a state dict which rank's part it holds, so that no other rank takes it for its own.
 
 The note is in the metadata of the state dict, which ``torch.save`` keeps, and ``dict()`` drops.
+An exchange drops the note too (see ``flatten.py``), because it moves the weights on purpose.
 """
 
 from __future__ import annotations
