@@ -43,9 +43,10 @@ def global_mean(
         exchange: An Exchange over the ranks that share the global batch. Without an Exchange, the
             call works like ``collectives.functional``, and needs no ``join``.
         mask: A boolean tensor on the device of ``x`` that is ``True`` for the rows that count. The
-            other rows may hold NaN, and get a gradient of zero. A mask may span several leading
-            dimensions of ``x``, such as ``(batch, tokens)``. The mean then removes all of these
-            dimensions, and their sizes may differ between ranks.
+            other rows may hold NaN, and get a gradient of zero. As with ``x[mask]``, a NaN target
+            can still reach the gradients of the operations that have computed ``x``. A mask may
+            span several leading dimensions of ``x``, such as ``(batch, tokens)``. The mean then
+            removes all of these dimensions, and their sizes may differ between ranks.
         axis: The mesh axis to average over, or a tuple of axes. Defaults to all ranks.
         group: Without an Exchange, the process group or one-dimensional ``DeviceMesh`` that shares
             the global batch. Defaults to all ranks.
@@ -58,7 +59,7 @@ def global_mean(
     Raises:
         ArgumentError: If ``x`` is a scalar, or ``mask`` has the wrong dtype, shape or device.
         TopologyError: If an axis does not exist.
-        ExchangeError: If communication fails or the calls of two ranks do not match.
+        ExchangeError: If the ``all_reduce`` fails or the calls of two ranks do not match.
 
     Example:
         >>> def program(adapter):

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from copy import deepcopy
+from functools import partial
 from typing import Any
 
 import pytest
@@ -18,8 +20,9 @@ from collectives import Exchange, Ring
 from collectives.errors import ExchangeMismatch
 from collectives.nn import ClipLoss, global_mean
 from collectives.testing import simulate
+from tests.support.docs import ROOT
 from tests.support.lightnings import make_runtime
-from tests.support.own_loss import RECIPES, check_recipe, diagonal_loss, load_guide
+from tests.support.own_loss import PAGE, RECIPES, check_recipe, diagonal_loss, load_guide
 
 guide = load_guide()
 
@@ -92,20 +95,19 @@ def weighted_mean(x: Tensor, y: Tensor, ring: Exchange) -> Tensor:
     return total / ring.all_reduce(CLASS_WEIGHTS[y[y != -100]].sum())
 
 
+def evaluate(cell: str, x: Tensor, y: Tensor, ring: Exchange | None = None) -> Any:
+    return eval(cell, vars(guide), {"x": x, "y": y, "mask": y > 0, "ring": ring})
+
+
+# These rows have code in both cells. The other rows of the table describe their ports in words.
+CELLS = re.findall(
+    r"^\| `(.+?)`.*\| `(global_mean.+?)`", (ROOT / PAGE).read_text("utf-8"), re.MULTILINE
+)
+assert len(CELLS) == 5
 TABLE: dict[str, tuple[Callable[..., Tensor], Callable[..., Tensor]]] = {
-    "rows": (lambda x, y: x.mean(0), lambda x, y, e: global_mean(x, e)),
-    "elements": (lambda x, y: x.mean(), lambda x, y, e: global_mean(x.flatten(), e)),
-    "mask": (lambda x, y: x[y > 0].mean(0), lambda x, y, e: global_mean(x, e, mask=y > 0)),
-    "masked elements": (
-        lambda x, y: x[y > 0].mean(),
-        lambda x, y, e: global_mean(x, e, mask=y > 0).mean(),
-    ),
+    **{left: (partial(evaluate, left), partial(evaluate, right)) for left, right in CELLS},
     "product": (lambda x, y: x.T @ x, lambda x, y, e: e.all_reduce(x.T @ x)),
     "variance": (lambda x, y: x.var(0), variance),
-    "ignored labels": (
-        cross_entropy,
-        lambda x, y, e: global_mean(cross_entropy(x, y, reduction="none"), e, mask=y != -100),
-    ),
     "weights": (lambda x, y: cross_entropy(x, y, CLASS_WEIGHTS), weighted_mean),
     "maximum": (lambda x, y: x.amax(0), lambda x, y, e: e.all_gather(x).amax(0)),
 }

@@ -23,7 +23,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from copy import deepcopy
 from dataclasses import fields, is_dataclass
 from enum import Enum
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, NamedTuple, cast
 
@@ -51,7 +51,6 @@ _IGNORED_ATTRIBUTES = ("__orig_class__", "skip_tensor_conversion")
 # These notes in the metadata of a state dict concern only the rank that has made them: which part
 # of a model the rank holds, and whether the rank has loaded the state dict with assign=True.
 _LOCAL_NOTES = ("rank_local", "assign_to_params_buffers")
-_DEFAULT_NOTES = {"version": 1}
 _Builder = Callable[[list[Any]], Any]
 _Path = tuple[str | int, ...]
 
@@ -384,8 +383,6 @@ def _cannot_flatten(
         remedy = "pass the contents as a dict, or register a pytree node that has them as children"
         if _is_tensordict(tree):
             remedy = "convert the TensorDict or tensorclass with .to_dict()"
-        elif type(tree) is OrderedDict:
-            remedy = "keep only a dict of numbers, strings, lists and dicts there for each module"
         elif is_dataclass(tree) and not node.static:
             remedy = "make it a field or a property, or register the class as a pytree node"
     return rank_error(where, operation, problem, remedy)
@@ -428,37 +425,27 @@ def open_container(node: Any) -> Container | None:
     )
 
 
-@disable_compile
 def _open_state_dict(node: Mapping[str, Any]) -> Container:
     """Open a state dict. Without its metadata, modules would load it as their oldest format."""
-    metadata = shared_metadata(node)
-    if metadata is None:
-        return Container([], [], "", list, unsendable=["the objects in the _metadata"])
     names = list(node)
-    # Ranks may differ in modules such as activations, which have no entries in the state dict.
-    compared = {module: notes for module, notes in metadata.items() if notes != _DEFAULT_NOTES}
-    return Container(
-        children=list(node.values()),
-        keys=_format_keys(names),
-        static=f"<_metadata={_describe(compared, [])}>",
-        build=lambda new_children: _build_state_dict(names, new_children, metadata),
-    )
+    build = partial(_build_state_dict, names, shared_metadata(node))
+    return Container(list(node.values()), _format_keys(names), static="", build=build)
 
 
 @disable_compile
-def _build_state_dict(names: list[str], children: list[Any], metadata: dict[str, Any]) -> Any:
+def _build_state_dict(names: list[str], metadata: dict[str, Any], children: list[Any]) -> Any:
     items = dict(zip(names, children, strict=True))
     return with_metadata(items, deepcopy(metadata))  # load_state_dict may write to the metadata.
 
 
-def shared_metadata(state_dict: object) -> dict[str, Any] | None:
-    """Return a copy of the metadata that travels with a state dict, or ``None`` if it cannot."""
+def shared_metadata(state_dict: object) -> dict[str, Any]:
+    """Return the plain data in the metadata of a state dict that holds on any rank."""
     metadata = {}
     for module, notes in state_dict_metadata(state_dict).items():
-        if not isinstance(notes, dict):
-            return None
-        metadata[module] = {key: x for key, x in notes.items() if key not in _LOCAL_NOTES}
-    return deepcopy(metadata) if _is_plain(metadata, depth=0) else None
+        if isinstance(notes, dict):
+            shared = [key for key in notes if key not in _LOCAL_NOTES]
+            metadata[module] = {key: notes[key] for key in shared if _is_plain(notes[key], depth=0)}
+    return metadata
 
 
 def _is_tensordict(node: object) -> bool:

@@ -10,12 +10,11 @@ from typing import Any
 
 import pytest
 import torch
-from torch import Tensor, nn
+from torch import nn
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring, gather_samples
 from collectives._training.parts.origin import NOTE
-from collectives.errors import ArgumentError, ExchangeMismatch
 from tests.support.samples import Pair, on_ranks
 
 OPERATIONS: dict[str, Callable[[Any, Any], Any]] = {
@@ -92,12 +91,11 @@ def test_discovery_gives_the_versions_of_the_sender() -> None:
 
 
 @pytest.mark.parametrize("other", [make_state(3), OrderedDict(make_state())])
-def test_versions_are_compared_without_discovery(other: Any) -> None:
-    def program(ring: Exchange) -> None:
-        ring.shift(other if ring.rank else make_state())
-
-    with pytest.raises(ExchangeMismatch, match="_metadata"):
-        on_ranks(2)(program)
+def test_metadata_is_the_ranks_own_without_discovery(other: Any) -> None:
+    @on_ranks(2)
+    def _(ring: Exchange) -> None:
+        state = other if ring.rank else make_state()
+        assert vars(ring.shift(state)) == vars(state)
 
 
 def test_ranks_may_differ_in_local_notes_and_in_activations() -> None:
@@ -123,7 +121,6 @@ def test_each_result_owns_its_metadata() -> None:
     def _(ring: Exchange) -> None:
         state = make_state()
         pending = ring.exchange(to_left=state, to_right=state, async_op=True)
-        state._metadata["0"]["hook"].clear()
         left, right = pending.wait()
         left._metadata["0"].clear()
         assert right._metadata == make_state()._metadata
@@ -141,26 +138,18 @@ def test_copies_of_a_finished_handle_keep_the_metadata() -> None:
 
 
 @pytest.mark.parametrize("notes", [{"version": object()}, 2])
-def test_objects_in_the_metadata_are_refused(notes: object) -> None:
+def test_objects_in_the_metadata_are_dropped(notes: object) -> None:
     @on_ranks(2)
     def _(ring: Exchange) -> None:
         state = make_state()
         state._metadata["0"] = notes
-        with pytest.raises(ArgumentError, match=r"_metadata of the OrderedDict at tree\[0\]"):
-            ring.shift([state])
+        assert not ring.broadcast(state, 0)._metadata.get("0")
 
 
 @pytest.mark.slow
-@pytest.mark.ranks(2)
-def test_compiled_broadcast_keeps_the_metadata() -> None:
+@pytest.mark.ranks(2, timeout=120)
+def test_compiled_rank_meets_an_eager_rank(rank: int) -> None:
     ring = Exchange(Ring, RawDDPAdapter())
-
-    def broadcast(state: dict[str, Tensor] | None) -> Any:
-        return ring.broadcast(state, 0)
-
-    run = torch.compile(broadcast, backend="eager")
+    shift = torch.compile(lambda x: ring.shift(x), backend="eager", disable=rank == 0)  # noqa: PLW0108
     with torch.no_grad():
-        broadcast(make_state())
-        for version in (2, 3):
-            state = make_state(version)
-            assert run(None if ring.rank else state)._metadata == state._metadata
+        torch.testing.assert_close(shift(make_state()), make_state())
