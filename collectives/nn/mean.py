@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from .._group_exchanges import check_exchange_or_group, find_exchange
-from .._utils.precision import HALF_DTYPES, upcast
+from .._utils.precision import HALF_DTYPES
 from .._utils.reporting import describe_argument, rank_error
 
 if TYPE_CHECKING:
@@ -52,7 +52,7 @@ def global_mean(
             the global batch. Defaults to all ranks.
 
     Returns:
-        A tensor of shape ``features`` in the dtype of ``x``, or in the default dtype if ``x`` holds
+        A tensor of shape ``features`` in the dtype of ``x``, or in float32 if ``x`` holds
         integers or booleans. **If no rank has a row that counts, the result is zero,** whereas
         ``torch.mean`` returns NaN.
 
@@ -81,7 +81,7 @@ def global_mean(
         _check_mask(exchange, mask, x)
         rows = _zero_masked_rows(x, mask)
         count = mask.sum()
-    total = upcast(rows).sum(0)
+    total = rows.sum(0, dtype=torch.promote_types(x.dtype, torch.float32))
     total, count = exchange.all_reduce((total, count), axis=axis)
     mean = total / count.clamp(min=1)
     return mean.to(x.dtype) if x.dtype in HALF_DTYPES else mean

@@ -170,7 +170,9 @@ def test_accumulation_has_the_weights_of_one_large_batch(rank: int, runtime: str
         trainer = make_runtime(
             runtime, max_epochs=1, accumulate_grad_batches=3, gradient_clip_val=1
         )
-        trainer.fit(guide.Tagger(model), DataLoader(microbatches, batch_size=None))
+        module = guide.Tagger(model)
+        module.typical_count = 0.5
+        trainer.fit(module, DataLoader(microbatches, batch_size=None))
     else:
         ring = Exchange(Ring, RawDDPAdapter())
         wrapped = torch.nn.parallel.DistributedDataParallel(model)

@@ -69,6 +69,10 @@ def test_integers_give_a_fraction(dtype: torch.dtype) -> None:
     assert_close(mean_of(*hits.split(350)), torch.tensor(0.75))
 
 
+def test_large_integers_do_not_overflow() -> None:
+    assert mean_of(*torch.full((2, 4), 2**62)) == 2.0**62
+
+
 def test_frozen_input_and_unused_result_on_one_rank() -> None:
     def program(adapter: Adapter) -> Tensor | None:
         exchange = Exchange(Ring, adapter)

@@ -75,7 +75,7 @@ DEVICE_MESH = Fresh(lambda _: init_device_mesh("cpu", (2,)))
 CHAIN = Ring(2, periodic=False)
 MESH = Mesh((2, 1), axes=("x", "y"))
 EDGES = [(0, 1), (1, 0)]
-SCHEDULE = Schedule(2, [Graph(2, EDGES), Graph(2, [(0, 0), (1, 1)])])
+SCHEDULE = Schedule.cycle([Graph(2, EDGES), Graph(2, [(0, 0), (1, 1)])])
 
 # ---- the forms of an argument --------------------------------------------------------------------
 
