@@ -458,7 +458,7 @@ def test_sizes_that_change_only_on_a_peer() -> None:
 
 # These operations reject such inputs in a first call too.
 UNSUPPORTED = {
-    "integers": ("ring_attention", "scan_states", "neighbor_all_reduce", "gossip_"),
+    "integers": ("ring_attention", "global_mean", "scan_states", "neighbor_all_reduce", "gossip_"),
     "conjugate bit": ("ring_attention", "all_reduce, min"),
     "channels_last": ("ring_attention",),
     "trained on one rank": ("functional.split",),

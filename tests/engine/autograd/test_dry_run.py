@@ -30,7 +30,7 @@ each_mode = pytest.mark.parametrize("mode", MODES, ids=["meta", "fake"])
 # A real group refuses any other row of OPERATIONS.
 RUN_ON_A_REAL_GROUP = (
     "shift", "async shift", "exchange", "ring_", "scan_states", "halo_", "neighbor_all",
-    "all_gather", "all_reduce", "all_to_all", "reduce_scatter",
+    "all_gather", "all_reduce", "all_to_all", "reduce_scatter", "global_mean",
 )  # fmt: skip
 REAL = torch.ones(1, 12, dtype=torch.int64)
 
