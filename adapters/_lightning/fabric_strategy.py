@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any
 from torch.nn.parallel import DistributedDataParallel
 
 from collectives import LocalParts
+from collectives._training.ddp import needs_ddp
 from collectives._training.overrides import override, restore
-from collectives._training.parts.ddp import needs_ddp
 from collectives._training.parts.saving import read_own_checkpoint, write_checkpoint
 from collectives._training.parts.state import find_parts
 from collectives._utils.torch_internals import ignored_by_ddp

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from collectives._training.parts.checkpoint import write_file
 from collectives._training.parts.gradients import share_overflows
+from collectives._training.parts.state import find_parts
 from collectives.errors import ContextError
 
 from .state import is_plain_ddp
@@ -70,3 +71,18 @@ def check_trainer(trainer: Any, parts: PartsState) -> None:
         # In a project with its own `adapters`, this is collectives.adapters.lightning.
         exporter = __name__.replace("_lightning.parts", "lightning")
         check_strategy(trainer.strategy, parts, exporter=exporter)
+
+
+def check_run(trainer: Any, module: Any) -> None:
+    """At the start of a run, apply :func:`check_trainer` if the module has been marked."""
+    parts = find_parts(module)
+    if parts is not None:
+        check_trainer(trainer, parts)
+
+
+def check_evaluation(trainer: Any, module: Any) -> None:
+    """Raise if a stock strategy would evaluate only one rank's part, after loading any file."""
+    parts = find_parts(module)
+    if parts is not None and not isinstance(trainer.strategy, PartsMixin):
+        parts.prepare()
+        parts.end_run()

@@ -1,7 +1,4 @@
-"""What the engine and the operations see of objects from other layers.
-
-mypy checks each implementation where the upper layer hands its object to the engine.
-"""
+"""What the engine and the operations see of an adapter, whose class is in a higher layer."""
 
 from __future__ import annotations
 
@@ -30,22 +27,3 @@ class Runtime(Protocol):
 
     def ddp(self) -> Module | None:
         """Return the DDP wrapper that the runtime has created."""
-
-
-class Parts(Protocol):
-    """A model whose weights differ between ranks. ``PartsState`` implements this protocol."""
-
-    def uses(self, exchange: object) -> bool:
-        """Return whether the parts were declared with ``exchange``."""
-
-    def is_part(self) -> bool:
-        """Return whether the model holds only one rank's part of the weights."""
-
-    def check_forward(self) -> None:
-        """Raise if the running forward pass would give the parts wrong gradients."""
-
-    def check_is_whole(self, operation: str, *, is_own_exchange: bool) -> None:
-        """Raise if the model holds only a part, and is calling an operation on a single rank."""
-
-    def refuse_same_loss(self) -> None:
-        """Raise if ``same_loss=True`` would give the parts wrong gradients."""

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 from torch import distributed as dist
 
-from .._training.parts.ddp import named_tensors
+from .._training.ddp import named_tensors
 from .._utils.torch_internals import TorchDispatchMode, pytree
 
 if TYPE_CHECKING:

@@ -22,7 +22,7 @@ from torch.utils.checkpoint import checkpoint
 from adapters.lightning import LightningAdapter
 from collectives import Exchange, Mesh, Ring
 from collectives._network import heartbeat
-from collectives._training.parts import ddp
+from collectives._training import ddp
 from tests.support import accelerator
 from tests.support.docs import ROOT, blocks
 from tests.support.lightnings import make_runtime

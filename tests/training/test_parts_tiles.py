@@ -17,7 +17,7 @@ from torch.distributed.tensor import Shard, distribute_tensor
 from adapters.lightning import LightningAdapter, RankLocalMixin
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Mesh, Ring, rank_local
-from collectives._training.parts.run import buffer_checksums
+from collectives._training.initial_values import buffer_checksums
 from collectives.errors import ArgumentError, CheckpointError
 from collectives.nn import local_shard
 from collectives.testing import simulate

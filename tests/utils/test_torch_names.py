@@ -98,7 +98,7 @@ def test_the_attributes_of_ddp() -> None:
     check(
         "require_backward_grad_sync",
         names,
-        "adapters._lightning.callback:ExchangeHooks.on_after_backward",
+        "adapters._lightning.strategy:RankLocalHooks.on_after_backward",
     )
 
 

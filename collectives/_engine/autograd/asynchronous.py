@@ -27,7 +27,7 @@ from ...errors import ExchangeError
 from .. import async_request
 from ..arguments import are_plain, check_fill, checked
 from ..call import Signature, prepare_call
-from ..endpoint import check_models_are_whole
+from ..endpoint import run_single_rank_hooks
 from ..gradient_flow import find_aliases
 from .communicate import (
     Backward,
@@ -65,7 +65,7 @@ def start_communicate(
     is_local = communicator.is_alone or is_dry_run(communicator, tensors)
     if is_local or transforms_active() or forward_ad_active():
         return hand_over(communicate(endpoint, plan, tensors, expected, fill=fill, device=device))
-    check_models_are_whole(endpoint, plan.name)
+    run_single_rank_hooks(endpoint, plan.name)
     if not are_plain(tensors):
         tensors = [checked(communicator, plan.operation, x) for x in tensors]
     call = prepare_call(endpoint, plan, tensors, expected, device, grad=torch.is_grad_enabled())

@@ -1,4 +1,4 @@
-"""Models whose ranks have, or use, different parameters. Start in ``local_parts``.
+"""Models whose ranks have different parameters. Start in ``local_parts``.
 
 ``local_parts``  ``rank_local``, ``independent_replicas`` and the ``LocalParts`` that they return
 ``state``        what a marked module keeps, and its hooks. The adapters drive this
@@ -6,7 +6,6 @@
 ``run``          divides each of their gradients by the number of parts as it is accumulated
 ``gradients``    the averaging, the norm and the scaler
 ``first_batch``  checks that the ranks get the samples that they need
-``ddp``          completes DDP's all-reduce on a rank without gradients
 ``weights``      follows which part a module holds, through its state dicts
 ``saving``       saves and loads the objects of a training job
 ``entries``      converts between the parts and the whole model

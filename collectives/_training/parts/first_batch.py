@@ -9,7 +9,6 @@ from collections import defaultdict
 from typing import TYPE_CHECKING
 
 import numpy as np
-import torch
 from torch import Tensor
 
 from ..._operations.pytrees.metadata import Subject, gather_sizes
@@ -19,6 +18,7 @@ from ..._utils.values import checksum, leaves
 from ...errors import ExchangeMismatch
 from ...topology._group import whole_group
 from ..agreement import gather_integers
+from ..initial_values import has_dense_values
 
 if TYPE_CHECKING:
     from ...exchange import Exchange
@@ -101,17 +101,10 @@ def _batch_checksum(batch: object, selection: Selection) -> int:
 
 def _checksum(leaf: object) -> int:
     """Return a positive checksum of a value, or 0 if it cannot be read."""
-    if isinstance(leaf, Tensor) and is_plain(leaf):
+    if isinstance(leaf, Tensor) and has_dense_values(leaf):
         return 1 + checksum([leaf])
     if isinstance(leaf, str | bytes | numbers.Number | np.ndarray | np.generic):
         array = np.asarray(leaf)
         if not array.dtype.hasobject:  # The bytes of an object are its address.
             return 1 + zlib.crc32(array.tobytes())
     return 0
-
-
-def is_plain(x: Tensor) -> bool:
-    """Return whether the values of a tensor can be read as bytes."""
-    is_wrapper = type(x).__torch_dispatch__ is not Tensor.__torch_dispatch__  # Such as a DTensor.
-    is_special = is_wrapper or x.is_meta or x.is_nested or x.is_quantized
-    return x.layout is torch.strided and not is_special

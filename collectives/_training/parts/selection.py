@@ -20,7 +20,7 @@ from ...errors import ContextError
 from ...topology._group import group_along
 from ...topology.mesh import index_of_axis
 from ..agreement import gather_json
-from .ddp import abbreviate, named_tensors
+from ..ddp import abbreviate, named_tensors
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping

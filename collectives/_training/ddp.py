@@ -10,22 +10,19 @@ import torch
 from torch import Tensor, nn
 from torch.autograd.graph import get_gradient_edge
 
-from ..._engine.autograd.join import is_constant
-from ..._protocol.records import add_to_counter, read_counter
-from ..._utils.reporting import RankAndSize, at_rank, rank_error
-from ..._utils.torch_internals import ignored_by_ddp, rebuild_ddp_buckets, uses_ddp_reducer
-from ...errors import ContextError, ExchangeMismatch
-from ..agreement import counters, gather_json, missing_somewhere
-from .gradients import before_accumulation, copy_from_first
+from .._engine.autograd.join import is_constant
+from .._protocol.records import add_to_counter, read_counter
+from .._utils.reporting import RankAndSize, at_rank, rank_error
+from .._utils.torch_internals import ignored_by_ddp, rebuild_ddp_buckets, uses_ddp_reducer
+from ..errors import ContextError, ExchangeMismatch
+from .agreement import counters, gather_json, missing_somewhere
 
 if TYPE_CHECKING:
     from collections.abc import Container, Mapping, Sequence
 
     from torch.nn.parallel import DistributedDataParallel
-    from torch.utils.hooks import RemovableHandle
 
-    from ..._utils.reporting import Ranked
-    from ...exchange import Exchange
+    from ..exchange import Exchange
 
 # One counter in the store holds two counts. With 3 idle ranks, of which 1 has gradients from an
 # earlier pass, it is 3 + 1 * _ACCUMULATED.
@@ -79,32 +76,6 @@ def check_same_tensors(tensors: Mapping[str, Tensor], exchange: Exchange) -> Non
             f' rank_local(self, self.exchange, "{owner}", samples="split")',
             kind=ExchangeMismatch,
         )
-
-
-def replace_ddp(module: nn.Module, exchange: Exchange) -> list[RemovableHandle]:
-    """Do what DDP would for a module whose shared parameters are all frozen, if it has any.
-
-    Returns:
-        Hooks that raise if one of these parameters is trained after all.
-    """
-    copy_from_first(exchange, shared_tensors(module))
-    if exchange.size == 1:
-        return []
-    where = RankAndSize(exchange.rank, exchange.size)
-    handles = []
-    for name, parameter in shared_parameters(module).items():
-        handles += before_accumulation([parameter], partial(_refuse_gradient, where, name))
-    return handles
-
-
-def _refuse_gradient(where: Ranked, name: str, _gradient: Tensor | None) -> None:
-    raise rank_error(
-        where,
-        "backward",
-        f"{name} was frozen when training started, so DDP does not average its gradient",
-        "unfreeze it between two runs, or leave it unfrozen and start with a learning rate of 0",
-        kind=ContextError,
-    )
 
 
 class DDPGuard:

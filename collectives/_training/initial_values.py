@@ -1,0 +1,98 @@
+"""Finds the weights and buffers that differ between ranks, before DDP overwrites them."""
+
+from __future__ import annotations
+
+import warnings
+from typing import TYPE_CHECKING, NamedTuple
+
+import torch
+from torch import Tensor, nn
+
+from .._utils.values import checksum
+from .agreement import is_equal_everywhere, missing_somewhere
+from .ddp import abbreviate, shared_parameters, shared_tensors
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from ..exchange import Exchange
+
+_MAX_HASHED_BYTES = 2**28  # A larger buffer is only summed, because a hash copies it to the host.
+
+
+class InitialValues(NamedTuple):
+    """The seed of a rank, and the checksums of its shared tensors before DDP overwrites them.
+
+    ``kept_buffers`` has the checksums of the buffers afterward, if DDP will not copy them again.
+    """
+
+    seed: int
+    parameters: Mapping[str, str]
+    buffers: Mapping[str, str]
+    kept_buffers: Mapping[str, str] = {}
+
+    @classmethod
+    def of(cls, module: nn.Module) -> InitialValues:
+        """Read a module's values. This synchronizes its device, but does not communicate."""
+        parameters = tensor_checksums(shared_parameters(module))
+        return cls(torch.initial_seed(), parameters, buffer_checksums(module))
+
+
+def warn_if_built_apart(values: InitialValues, exchange: Exchange) -> None:
+    """Warn on rank 0 about shared tensors that differ although the ranks have the same seed."""
+    if not is_equal_everywhere(exchange, "compare_seeds", values.seed):
+        return  # Replicas then start from different random values, and rely on DDP's broadcast.
+    kept = find_differing(values.kept_buffers, exchange)
+    at_first = find_differing({**values.parameters, **values.buffers}, exchange)
+    differing = [name for name in at_first if name not in kept]
+    if differing and exchange.rank == 0:
+        warnings.warn(
+            f"fit: the ranks have the same seed, but different values in {abbreviate(differing)},"
+            " which DDP overwrites with those of rank 0. If each rank has a part of its own,"
+            " such as some classes of a head, name it in rank_local. Keep a constant, such as a"
+            " tile of a mask, in a plain attribute instead of a buffer. If all ranks should start"
+            " from the values of rank 0, as when only it loads pretrained weights or the model was"
+            " built before seeding or with torch.empty, this is harmless",
+            stacklevel=1,
+        )
+
+
+def buffer_checksums(module: nn.Module) -> dict[str, str]:
+    """Return the checksums of the shared buffers, except statistics of a rank's own batches."""
+    statistics = ("running_mean", "running_var", "num_batches_tracked")
+    buffers = {
+        name: x
+        for name, x in shared_tensors(module).items()
+        if not isinstance(x, nn.Parameter) and not name.endswith(statistics)
+    }
+    return tensor_checksums(buffers)
+
+
+def tensor_checksums(tensors: Mapping[str, Tensor]) -> dict[str, str]:
+    """Return a checksum of each tensor whose values can be read. This synchronizes the device."""
+    return {name: _checksum(x) for name, x in tensors.items() if has_dense_values(x)}
+
+
+def _checksum(x: Tensor) -> str:
+    # Unlike a sum of floats, a sum of integers does not depend on the order of its terms.
+    dtype = torch.int32 if x.dtype.itemsize >= 4 else torch.uint8
+    # The view needs a last stride of 1, which a new dimension provides without a copy.
+    bits = x.detach().resolve_conj().resolve_neg().unsqueeze(-1).view(dtype)
+    # Small buffers are hashed, because different masks often have the same sum.
+    is_hashed = not isinstance(x, nn.Parameter) and x.nbytes <= _MAX_HASHED_BYTES
+    return f"{x.shape} {checksum([bits if is_hashed else bits.sum(dtype=dtype)])}"
+
+
+def find_differing(checksums: Mapping[str, str], exchange: Exchange) -> list[str]:
+    """Return the names of the tensors whose values are not the same on all ranks."""
+    differing = missing_somewhere(exchange, "compare_values", checksums)
+    return sorted({name for name, _ in differing})
+
+
+def has_dense_values(x: Tensor) -> bool:
+    """Return whether the values of a tensor can be read as bytes."""
+    if nn.parameter.is_lazy(x):
+        return False
+    is_wrapper = type(x).__torch_dispatch__ is not Tensor.__torch_dispatch__  # Such as a DTensor.
+    is_special = is_wrapper or x.is_meta or x.is_nested or x.is_quantized
+    return x.layout is torch.strided and not is_special
