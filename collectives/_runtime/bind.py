@@ -1,7 +1,7 @@
 """Selects the process group of an adapter and validates it against ``torch.distributed``.
 
-All adapters go through :func:`find_context` or :func:`complete_context`. These reject setups
-that would be silently wrong, such as launched processes that each run as an independent job.
+The context of every adapter goes through :func:`check_context`. That function rejects setups that
+would be silently wrong, such as launched processes that each run as an independent job.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from torch import distributed as dist
 from .._utils.classes import is_instance
 from .._utils.reporting import RankAndSize, at_rank, rank_error
 from ..errors import ArgumentError, ContextError
-from .context import Context
+from .context import Context, SimulatedContext
 from .device import accelerator_kind, with_index
 from .launch import Launch, find_launch, local_and_node_rank, unused_torchrun
 
@@ -260,26 +260,36 @@ def _bind(reported: Context, choice: GroupChoice, hint: str, strategy: object = 
     if multiprocessing.get_start_method(allow_none=True) != "fork":
         check_not_in_dataloader_worker()  # Only a forked worker knows the ranks of its parent.
     if choice.alone:
-        if reported.size > 1:
+        context = replace(reported, alone=True)
+    elif (group := choice.find(strategy)) is None:
+        context = replace(reported, group=default_group())
+    else:
+        _check_member(group, reported)
+        context = replace(reported, rank=group.rank(), size=group.size(), group=group)
+    check_context(context, hint)
+    return context
+
+
+def check_context(context: Context, hint: str) -> None:
+    """Raise a ContextError unless a context agrees with ``torch.distributed`` and the launcher."""
+    if isinstance(context, SimulatedContext):
+        return
+    group = context.group or default_group()
+    if context.alone:
+        if context.size > 1:
             raise rank_error(
-                reported,
+                context,
                 "alone=True",
-                f"expected a single-process {reported.source}, got {reported.size} processes",
+                f"expected a single-process {context.source}, got {context.size} processes",
                 "remove alone=True, or use RawDDPAdapter(alone=True) for rank-local work",
                 kind=ContextError,
             )
-        return reported
-    default = default_group()
-    group = choice.find(strategy)
-    if default is None:
-        _check_single_process(reported, hint)
-        return reported
-    _Process.has_had_group = True
-    if group is not None:
-        _check_member(group, reported)
-        return replace(reported, rank=group.rank(), size=group.size(), group=group)
-    _check_matches_default_group(reported, hint)
-    return replace(reported, group=default)
+    elif group is None:
+        _check_single_process(context, hint)
+    else:
+        _Process.has_had_group = True
+        _check_member(group, context)
+        _check_matches_group(group, context, hint)
 
 
 def check_not_in_dataloader_worker() -> None:
@@ -319,10 +329,10 @@ def _check_single_process(reported: Context, hint: str) -> None:
         )
 
 
-def _check_matches_default_group(reported: Context, hint: str) -> None:
-    """Raise unless the runtime reports the rank and the size of the default process group."""
-    rank = dist.get_rank()
-    size = dist.get_world_size()
+def _check_matches_group(group: ProcessGroup, reported: Context, hint: str) -> None:
+    """Raise unless the runtime reports the rank and the size of ``group``."""
+    rank = group.rank()
+    size = group.size()
     if reported.rank != rank or reported.size != size:
         raise ContextError(
             f"the {reported.source} and torch.distributed disagree: the {reported.source} reports"

@@ -28,6 +28,7 @@ class Context:
         group: The process group, such as ``torch.distributed.group.WORLD``. Unlike in torch, None
             means a single process, and not the default group.
         source: The name of the runtime for error messages, such as "Trainer" or "script".
+        alone: Whether this process runs by itself on purpose, even if the job has several.
     """
 
     rank: int
@@ -37,6 +38,7 @@ class Context:
     device: torch.device
     group: ProcessGroup | None
     source: str
+    alone: bool = False
 
     def __deepcopy__(self, memo: dict[int, object]) -> Context:
         """Return ``self``, because a process group cannot be copied."""
@@ -50,7 +52,7 @@ class Context:
         )
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class SimulatedContext(Context):
     """The context of a simulated rank, which has a transport instead of a process group."""
 

@@ -6,13 +6,13 @@ It imports none of these packages. What ``replicate=`` changes in a Trainer is i
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, NoReturn, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 import torch
 
 from .._runtime.bind import GroupChoice, find_context
 from .._utils.classes import has_attributes
-from ..errors import ArgumentError, ContextError
+from ..errors import ArgumentError
 from ..exchange import Adapter
 from .axes import as_axes
 from .huggingface.trainer import replicate_accelerator, replicate_trainer
@@ -110,13 +110,6 @@ class HFTrainerAdapter(Adapter):
                 "HFTrainerAdapter: expected model= only with an Accelerator, got it with a"
                 f" {type(trainer).__name__}; omit it, because the adapter uses trainer.model"
             )
-
-    def adopt(self, parts: Any) -> NoReturn:
-        """Refuse a model with rank-local parts, which this Trainer would clip and save wrongly."""
-        raise ContextError(
-            f"{parts.operation}: the Trainer of transformers is not supported, because it clips and"
-            " saves the model as if all ranks were replicas; use Lightning, Fabric or plain DDP"
-        )
 
     def context(self) -> Context:
         """Return the current rank, world size, device and process group.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import torch
 
@@ -41,6 +41,10 @@ class SimulatedAdapter(Adapter):
             source="simulation",
             transport=self.transport,
         )
+
+    def adopt(self, parts: Any) -> None:
+        """Prepare a model with rank-local parts for a plain training loop."""
+        parts.prepare()
 
 
 class Simulation:

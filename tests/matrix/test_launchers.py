@@ -151,7 +151,7 @@ LAUNCHERS: list[tuple[str, Launcher, tuple[str, ...]]] = [
     ("Kubeflow (imitated environment)", kubeflow, RUNTIMES),
     ("mpirun", mpirun, RUNTIMES),
     ("Ray Train", ray, RUNTIMES),
-    ("Accelerate", framework, ("accelerate",)),
+    ("Accelerate, with HFTrainerAdapter", framework, ("accelerate",)),
     ("DeepSpeed, ZeRO stage 1, on the CPU", framework, ("deepspeed",)),
 ]
 

@@ -79,8 +79,10 @@ def torch_loop(
 def under_accelerate(recipe: Recipe) -> Weights:
     from accelerate import Accelerator
 
+    from collectives.parallel import HFTrainerAdapter
+
     accelerator = Accelerator(cpu=True)
-    net = recipe.net(Exchange(Ring, RawDDPAdapter(), timeout=TIMEOUT))
+    net = recipe.net(Exchange(Ring, HFTrainerAdapter(accelerator), timeout=TIMEOUT))
     model, *optimizers = accelerator.prepare(net, *recipe.optimizers(net))
     run(recipe, net, optimizers, lambda x: compute_loss(model(x), net), accelerator.backward)
     # DDP must not outlive the group, or gloo may deadlock in its destructor (pytorch#56297).
