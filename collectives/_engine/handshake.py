@@ -30,9 +30,6 @@ if TYPE_CHECKING:
     from .._protocol.envelope import Route
     from .call import Call
 
-# _label_forward, the constructors of Handshake and Request, run or start, and two callers above.
-_OWN_FRAMES = 6
-
 
 class Handshake:
     """What one run of a call tells its peers, what it has heard, and how long it waits for them.
@@ -96,7 +93,7 @@ class Handshake:
                 connection.progress.wait = None
             key = make_key(self._forward_numbers.get(peer, self._pass_kind), number, self._step)
             header = route.header(key, label.number, self._moment, bits[peer])
-            inline = list(map(inputs.__getitem__, route.outgoing.inline))
+            inline = [inputs[i] for i in route.outgoing.inline]
             connection.host_transport.send_envelope(
                 peer, header, inline, label, is_async=self.is_async
             )
@@ -177,7 +174,7 @@ def _label_forward(call: Call, *, is_async: bool) -> Label:
     moment = Moment(step, communicator.step.iteration, unjoined, is_async=is_async)
     number = communicator.progress.count = communicator.progress.count + 1
     # Sending an envelope to a peer adds its sequence number.
-    return Label(number, call.description, find_call_site(_OWN_FRAMES), {}, moment)
+    return Label(number, call.description, find_call_site(), {}, moment)
 
 
 def _label_backward(call: Call, forward: Label) -> Label:

@@ -25,7 +25,6 @@ from ..._utils.torch_internals import (
 )
 from ...errors import ExchangeError
 from .. import async_request
-from ..arguments import are_plain, check_fill, checked
 from ..call import Signature, prepare_call
 from ..endpoint import check_models_are_whole
 from ..gradient_flow import find_aliases
@@ -33,6 +32,7 @@ from .communicate import (
     Backward,
     Gradients,
     allow_backward,
+    checked_call,
     communicate,
     prepare_for_absent,
     record_without_backward,
@@ -66,10 +66,7 @@ def start_communicate(
     if is_local or transforms_active() or forward_ad_active():
         return hand_over(communicate(endpoint, plan, tensors, expected, fill=fill, device=device))
     check_models_are_whole(endpoint, plan.name)
-    if not are_plain(tensors):
-        tensors = [checked(communicator, plan.operation, x) for x in tensors]
-    call = prepare_call(endpoint, plan, tensors, expected, device, grad=torch.is_grad_enabled())
-    check_fill(communicator, plan, call.expected, fill)
+    call, tensors = checked_call(endpoint, plan, tensors, expected, fill, device)
     if call.offer is not None:
         return _start_recorded(call, call.offer, tensors, fill)
     request = async_request.start(call, tensors, fill=fill)
