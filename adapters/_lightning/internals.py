@@ -5,33 +5,36 @@ A name that is read with a default is one that a release can lack without harm.
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from collectives._utils.classes import is_instance
+
+if TYPE_CHECKING:
+    from .hints import EpochLoop, EvaluationLoop, Strategy, Trainer
 
 BROADCAST_SIGTERM = "_broadcast_sigterm_tensor"  # Older releases have no such broadcast to skip.
 
 # ---- loops ---------------------------------------------------------------------------------------
 
 
-def logger_step(trainer: Any) -> int:
+def logger_step(trainer: Trainer) -> int:
     """Return the step at which Lightning logs the metrics of the current training batch."""
     step: int = trainer.fit_loop.epoch_loop._batches_that_stepped  # private Lightning API
     return step
 
 
-def validates_now(loop: Any) -> bool:
+def validates_now(loop: EpochLoop) -> bool:
     """Return whether the loop over the training batches validates after its current batch."""
     fetcher = loop.trainer.fit_loop._data_fetcher  # private Lightning API
     return bool(loop._should_check_val_fx(fetcher))  # private Lightning API
 
 
-def has_no_batch_left(loop: Any) -> bool:
+def has_no_batch_left(loop: EpochLoop) -> bool:
     """Return whether the loop over the training batches has reached its end or ``max_steps``."""
     return bool(loop._is_training_done)  # private Lightning API
 
 
-def next_validation_loaders(val_loop: Any) -> Any:
+def next_validation_loaders(val_loop: EvaluationLoop) -> Any:
     """Return the ``CombinedLoader`` of the next validation, or ``None`` if it is yet to be made."""
     if val_loop._should_reload_val_dl:  # private Lightning API
         return None
@@ -46,7 +49,7 @@ def combination_mode(loaders: Any) -> str | None:
 # ---- signals -------------------------------------------------------------------------------------
 
 
-def signal_connector(trainer: Any) -> Any:
+def signal_connector(trainer: Trainer) -> Any:
     """Return the object that installs the Trainer's signal handlers."""
     return trainer._signal_connector  # private Lightning API
 
@@ -73,7 +76,7 @@ def convert_batch_norms(strategy: Any) -> None:
         layer_sync.apply(module)
 
 
-def is_spawned(strategy: Any) -> bool:
+def is_spawned(strategy: Strategy) -> bool:
     """Return whether a main process has started the ranks, and keeps only rank 0's state dict."""
     return is_instance(strategy.launcher, "_MultiProcessingLauncher")
 

@@ -18,6 +18,8 @@ if TYPE_CHECKING:
     from collectives import Exchange
     from collectives._training.parts.state import PartsState
 
+    from .hints import LightningModule, Trainer
+
 _Strategy: Any = object  # This stands for the class that a mixin is combined with.
 
 
@@ -65,7 +67,7 @@ def check_strategy(strategy: object, parts: PartsState, *, exporter: str) -> Non
     )
 
 
-def check_trainer(trainer: Any, parts: PartsState) -> None:
+def check_trainer(trainer: Trainer, parts: PartsState) -> None:
     """Raise if a Trainer would take parts for replicas. Any may evaluate on one device."""
     if trainer.world_size > 1 or trainer.state.fn == "fit":
         # In a project with its own `adapters`, this is collectives.adapters.lightning.
@@ -73,14 +75,14 @@ def check_trainer(trainer: Any, parts: PartsState) -> None:
         check_strategy(trainer.strategy, parts, exporter=exporter)
 
 
-def check_run(trainer: Any, module: Any) -> None:
+def check_run(trainer: Trainer, module: LightningModule) -> None:
     """At the start of a run, apply :func:`check_trainer` if the module has been marked."""
     parts = find_parts(module)
     if parts is not None:
         check_trainer(trainer, parts)
 
 
-def check_evaluation(trainer: Any, module: Any) -> None:
+def check_evaluation(trainer: Trainer, module: LightningModule) -> None:
     """Raise if a stock strategy would evaluate only one rank's part, after loading any file."""
     parts = find_parts(module)
     if parts is not None and not isinstance(trainer.strategy, PartsMixin):

@@ -25,6 +25,8 @@ from .state import is_plain_ddp, make_world
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from .hints import EpochLoop, FitLoop, Strategy, Trainer
+
 
 class Preemption(Callback):
     """Defers SIGTERM and SLURM's requeue signal, until all ranks have ended the current batch.
@@ -98,7 +100,7 @@ class Preemption(Callback):
             signals.close()
 
 
-def _wrappers(trainer: Any) -> list[tuple[object, str, Callable[..., None]]]:
+def _wrappers(trainer: Trainer) -> list[tuple[object, str, Callable[..., None]]]:
     return [
         (internals.signal_connector(trainer), "register_signal_handlers", _take_over_handlers),
         (trainer.fit_loop, "on_advance_end", _end_epoch),
@@ -122,7 +124,7 @@ def _take_over_handlers(connector: Any, register: Callable[[], None]) -> None:
     _find_callback(trainer).signals = DeferredSignals(trainer, install_callback(trainer).safeguards)
 
 
-def _end_batch(loop: Any, validate: Callable[[object], None], data_fetcher: object) -> None:
+def _end_batch(loop: EpochLoop, validate: Callable[[object], None], data_fetcher: object) -> None:
     """Surround the validation that may follow a batch with the meetings."""
     signals = _find_callback(loop.trainer).signals
     if signals is not None:
@@ -132,7 +134,7 @@ def _end_batch(loop: Any, validate: Callable[[object], None], data_fetcher: obje
         signals.after_validation(loop)
 
 
-def _end_epoch(loop: Any, run_hooks: Callable[[], None]) -> None:
+def _end_epoch(loop: FitLoop, run_hooks: Callable[[], None]) -> None:
     """Let the ranks meet after all hooks of a training epoch."""
     run_hooks()
     signals = _find_callback(loop.trainer).signals
@@ -146,7 +148,7 @@ def _skip_broadcast(*_: object) -> None:
 
 def _unless_broken(
     broken: Callable[[], object],
-    _strategy: Any,
+    _strategy: Strategy,
     collective: Callable[..., Any],
     *args: Any,
     **kwargs: Any,

@@ -110,8 +110,8 @@ class World:
 
     def __init__(self, size: int, *, seed: int | None = None, buffered: bool = False) -> None:
         self.size = size
-        self.stopping = False
-        self.finished = False  # All threads have exited.
+        self.stopping: bool = False
+        self.finished: bool = False  # All threads have exited.
         self.traffic: dict[tuple[int, int], Traffic] = {}
         self._random = None if seed is None else random.Random(seed)
         self._buffered = buffered
@@ -380,7 +380,7 @@ class SimulatedTransport:
     def __init__(self, world: World, rank: int) -> None:
         self._world = world
         self.rank = rank
-        self.size = world.size
+        self.size: int = world.size
 
     def __deepcopy__(self, memo: dict[int, object]) -> SimulatedTransport:
         """Return ``self``, so that a copied module stays in the same simulation."""

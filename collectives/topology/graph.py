@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass, field
 from math import inf
-from typing import TYPE_CHECKING, SupportsFloat, SupportsIndex, TypeVar
+from typing import TYPE_CHECKING, Any, SupportsFloat, SupportsIndex, TypeVar
 
 import numpy as np
 
@@ -93,7 +93,7 @@ class Topology(ABC):
         gap = round(1 - second_largest, 12)  # Rounding makes a zero gap exact.
         return gap + 0.0  # This turns -0.0 into 0.0.
 
-    def to_networkx(self) -> MultiDiGraph:
+    def to_networkx(self) -> MultiDiGraph[int]:
         """Convert the topology to a ``networkx.MultiDiGraph``. Requires networkx.
 
         Each edge has its index as its key and a ``weight`` attribute. Each node has a
@@ -288,7 +288,7 @@ class Graph(Topology):
         return _circulant(size, hops, name=f"Graph.complete({size})")
 
     @staticmethod
-    def from_networkx(network: networkx.Graph, *, weight: str | None = None) -> Graph:
+    def from_networkx(network: networkx.Graph[Any], *, weight: str | None = None) -> Graph:
         """Convert a networkx graph whose nodes are the integers 0 to ``size - 1``.
 
         Args:

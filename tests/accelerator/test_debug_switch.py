@@ -24,7 +24,8 @@ HEALTHY_ROW, *FAULTY_ROWS = CASES
 def train_with_switch(row: str, call: Call, rank: int) -> str:
     """Run a cell of the table over NCCL, and return this rank's outcome."""
     os.environ["TORCH_DISTRIBUTED_DEBUG"] = "DETAIL"
-    dist.set_debug_level_from_env()  # torch has read the variable before the fork.  # type: ignore[attr-defined]
+    # torch has read the variable before the fork.
+    dist.set_debug_level_from_env()  # type: ignore[attr-defined]
     accelerator.init_process_group(timeout=20)
     model = Model(CASES[row], call)
     batches: Any = [CASES[row].batch(rank)] * 2

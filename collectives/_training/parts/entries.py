@@ -43,7 +43,7 @@ if TYPE_CHECKING:
 
     from ...errors import CollectivesError
     from ...exchange import Exchange
-    from .selection import Selection
+    from .selection import Place, Selection
 
 Location = tuple[Any, ...]  # The keys that lead from a checkpoint to one of its values.
 # The prefixes that turn keys into names: {"": "head."} for a submodule, {"ema.": ""} for a wrapper.
@@ -74,7 +74,7 @@ class Catalog:
     """
 
     def __init__(self, selection: Selection, exchange: Exchange) -> None:
-        self.place = selection.find_place(exchange)
+        self.place: Place = selection.find_place(exchange)
         self.holders: dict[str, dict[int, int]] = {}
         self._selection = selection
         self._exchange = exchange
