@@ -86,5 +86,5 @@ def check_evaluation(trainer: Trainer, module: LightningModule) -> None:
     """Raise if a stock strategy would evaluate only one rank's part, after loading any file."""
     parts = find_parts(module)
     if parts is not None and not isinstance(trainer.strategy, PartsMixin):
-        parts.prepare()
+        parts.prepare()  # This raises unless the module holds the weights of all ranks.
         parts.end_run()

@@ -1,6 +1,6 @@
 """Selects the process group of an adapter and validates it against ``torch.distributed``.
 
-The context of every adapter goes through :func:`check_context`. That function rejects setups that
+An Exchange passes the context of any adapter to :func:`check_context`, which rejects setups that
 would be silently wrong, such as launched processes that each run as an independent job.
 """
 
