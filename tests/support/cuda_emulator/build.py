@@ -11,7 +11,7 @@ import sys
 import sysconfig
 import tempfile
 from concurrent.futures import ThreadPoolExecutor
-from importlib.metadata import version
+from importlib.metadata import requires, version
 from pathlib import Path
 
 _SOURCES = Path(__file__).with_name("native")
@@ -20,12 +20,21 @@ _PACKAGES = Path(sysconfig.get_path("platlib"))
 _COMPILER = os.environ.get("CXX", "c++")
 
 # Each directory of headers, with a file in it and the pip package that provides the file.
-_HEADERS = (
-    ("torch/include", "ATen/cuda/CUDAGeneratorImpl.h", "torch"),
+_CUDA_12_HEADERS = (
+    ("nvidia/cuda_runtime/include", "cuda_runtime_api.h", "torch's CUDA 12 build"),
+    ("nvidia/cuda_nvcc/include", "crt/host_defines.h", "nvidia-cuda-nvcc-cu12"),
+    ("nvidia/cuda_cccl/include", "cuda/std/utility", "nvidia-cuda-cccl-cu12"),
+)
+_CUDA_13_HEADERS = (
     ("nvidia/cu13/include", "cuda_runtime_api.h", "torch's CUDA 13 build"),
-    ("nvidia/nccl/include", "nccl.h", "torch's CUDA 13 build"),
     ("nvidia/cu13/include", "crt/host_defines.h", "nvidia-cuda-crt"),
     ("nvidia/cu13/include/cccl", "cuda/std/utility", "nvidia-cuda-cccl"),
+)
+_IS_CUDA_12 = any("-cu12" in requirement for requirement in requires("torch") or [])
+_HEADERS = (
+    ("torch/include", "ATen/cuda/CUDAGeneratorImpl.h", "torch"),
+    ("nvidia/nccl/include", "nccl.h", "torch's CUDA build"),
+    *(_CUDA_12_HEADERS if _IS_CUDA_12 else _CUDA_13_HEADERS),
 )
 
 

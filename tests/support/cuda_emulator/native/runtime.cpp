@@ -441,6 +441,13 @@ cudaError_t cudaGetDriverEntryPointByVersion(const char* name, void** function, 
   return cudaSuccess;
 }
 
+#if CUDART_VERSION < 13000
+cudaError_t cudaGetDriverEntryPoint(const char* name, void** function, unsigned long long flags,
+                                    cudaDriverEntryPointQueryResult* status) {
+  return cudaGetDriverEntryPointByVersion(name, function, CUDART_VERSION, flags, status);
+}
+#endif
+
 CUresult cuInit(unsigned) { return CUresult(initialize()); }
 CUresult cuDriverGetVersion(int* version) { return CUresult(give(version, CUDA_VERSION)); }
 CUresult cuCtxGetCurrent(CUcontext* context) { return CUresult(give(context, kAnyHandle)); }
