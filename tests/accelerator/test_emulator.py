@@ -6,6 +6,7 @@ These tests use plain torch and Lightning, without our library.
 from __future__ import annotations
 
 import inspect
+import shlex
 import subprocess
 import sys
 import threading
@@ -802,5 +803,6 @@ def test_reports_and_skips_fail_a_test(pytester: pytest.Pytester) -> None:
             pytest.skip()
     """)
     plugins = ["-p", "tests.support.plugin", "-p", "tests.support.accelerator"]
-    result = pytester.runpytest_subprocess(*plugins, "-o", f"pythonpath={ROOT}", timeout=200)
+    search_path = f"pythonpath={shlex.quote(str(ROOT))}"
+    result = pytester.runpytest_subprocess(*plugins, "-o", search_path, timeout=200)
     result.assert_outcomes(failed=3, passed=1, skipped=1)

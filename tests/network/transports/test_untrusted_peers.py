@@ -33,6 +33,7 @@ from collectives.errors import MalformedRecord
 pytestmark = [
     pytest.mark.skipif(not host_identity(), reason="needs Linux"),
     pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning"),
+    pytest.mark.usefixtures("readable_own_memory"),
 ]
 TOKEN = "5" * 32
 SECRET = ctypes.create_string_buffer(TOKEN.encode())  # A forked process has it at this address.

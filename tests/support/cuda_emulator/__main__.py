@@ -17,7 +17,7 @@ from .build import BuildError, build
 def environment(libraries: Path, directory: str) -> dict[str, str]:
     """Return the environment in which a process and all of its children use the emulator."""
     search_paths = {
-        "LD_PRELOAD": libraries / "libemulator.so",
+        "LD_PRELOAD": "libemulator.so",  # The loader would split a full path at its spaces.
         "LD_LIBRARY_PATH": libraries,
         "PYTHONPATH": Path(__file__).with_name("startup"),
         "PATH": Path(sys.executable).parent,  # The libraries fit only this environment's torch.
