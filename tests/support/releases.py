@@ -1,8 +1,10 @@
-"""The features that the tests use, and that the oldest supported Lightning lacks."""
+"""The features that the tests use, and that older releases of Lightning or torch lack."""
 
 from __future__ import annotations
 
 import inspect
+import os
+import shutil
 from pathlib import PosixPath
 from typing import Any
 
@@ -48,3 +50,14 @@ needs_trusted_checkpoints = pytest.mark.skipif(
 if not _TRUSTS_CHECKPOINTS:
     # Such a release saves a checkpoint's directory as a Path, which torch.load would refuse.
     torch.serialization.add_safe_globals([PosixPath])
+
+# These are the marks of a case that runs Inductor on CPUs.
+INDUCTOR_MARKS = [
+    pytest.mark.skipif(
+        not shutil.which(os.environ.get("CXX", "c++")), reason="Inductor needs a C++ compiler."
+    ),
+    pytest.mark.skipif(
+        torch.__version__ < "2.14.1" and " " in torch.__file__,
+        reason="This release of Inductor cannot link if the path of torch has a space.",
+    ),
+]
