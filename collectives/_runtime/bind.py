@@ -275,7 +275,7 @@ def check_context(context: Context, hint: str) -> None:
     if isinstance(context, SimulatedContext):
         return
     group = context.group or default_group()
-    if context.alone:
+    if context.alone and context.group is None:
         if context.size > 1:
             raise rank_error(
                 context,

@@ -28,7 +28,7 @@ class Context:
         group: The process group, such as ``torch.distributed.group.WORLD``. Unlike in torch, None
             means a single process, and not the default group.
         source: The name of the runtime for error messages, such as "Trainer" or "script".
-        alone: Whether this process runs by itself on purpose, even if the job has several.
+        alone: Whether ``group=None`` is on purpose, even if the job has several processes.
     """
 
     rank: int

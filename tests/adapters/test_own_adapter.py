@@ -75,7 +75,8 @@ def test_adapter_of_the_architecture_page(rank: int) -> None:
 @pytest.mark.ranks(3)
 def test_the_context_must_agree_with_its_group(rank: int) -> None:
     x = torch.tensor(rank)
-    for adapter in (from_recipe((rank + 1) % 3, 3), from_recipe(rank, 4), Fixed(0, 1, group=None)):
+    half_alone = [Fixed(0, 1, group=None), Fixed(0, 1, alone=True)]
+    for adapter in (from_recipe((rank + 1) % 3, 3), from_recipe(rank, 4), *half_alone):
         with pytest.raises(ContextError, match=r"the runtime and torch\.distributed disagree"):
             _ = Exchange(Ring, adapter).rank
     assert Exchange(Ring, Fixed(0, 1, group=None, alone=True)).shift(x) == rank

@@ -36,6 +36,7 @@ def test_parts_are_refused_under_an_accelerator_of_several_processes(rank: int) 
     marked_model(RawDDPAdapter())  # Importing Accelerate is harmless.
 
     accelerator = accelerate.Accelerator(cpu=True)
+    marked_model(RawDDPAdapter(alone=True))
     with pytest.raises(ContextError, match="rank_local: this job has an Accelerator"):
         marked_model(RawDDPAdapter())
     with pytest.raises(ContextError, match="rank_local: HFTrainerAdapter does not accept"):
