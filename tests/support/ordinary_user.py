@@ -71,6 +71,7 @@ def as_nobody(command: list[str]) -> list[str]:
     files. A container may lack that capability, or only root may execute Python. The user then
     keeps a wider capability, which also allows writing.
     """
+    errors = []
     for capability in ("dac_read_search", "dac_override"):
         prefix = ["setpriv", f"--reuid={_NOBODY}", f"--regid={_NOBODY}", "--clear-groups"]
         prefix += [f"--inh-caps=-all,+{capability}", f"--ambient-caps=+{capability}"]
@@ -79,7 +80,8 @@ def as_nobody(command: list[str]) -> list[str]:
         probe = subprocess.run([*prefix, sys.executable, "-V"], capture_output=True, check=False)
         if probe.returncode == 0:
             return [*prefix, *command]
-    sys.exit(f"cannot become the user nobody: {probe.stderr.decode()}")
+        errors.append(probe.stderr.decode())
+    sys.exit(f"cannot become the user nobody: {''.join(errors)}")
 
 
 def main() -> int:
