@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import cmath
 from functools import lru_cache
-from operator import attrgetter
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -25,37 +24,35 @@ if TYPE_CHECKING:
 
 _PLAIN_CLASSES = frozenset({Tensor, torch.nn.Parameter})
 _QUANTIZED = (torch.qint8, torch.quint8, torch.qint32, torch.quint4x2, torch.quint2x4)
-_read_form = attrgetter("layout", "is_nested", "is_meta")
-_DENSE_FORMS = frozenset({(torch.strided, False, False)})
 
 # ---- tensors -------------------------------------------------------------------------------------
-# Every run asks the first two questions. With map(), they take no Python call for each tensor.
 
 
 def are_plain(tensors: Sequence[Any]) -> bool:
     """Return whether all are dense tensors of no subclass that have memory."""
-    return (
-        _PLAIN_CLASSES.issuperset(map(type, tensors))
-        and _DENSE_FORMS.issuperset(map(_read_form, tensors))
-        and have_storage(tensors)
-    )
+    for x in tensors:
+        if type(x) not in _PLAIN_CLASSES:
+            return False
+        if x.layout is not torch.strided or x.is_nested or x.is_meta:
+            return False
+    return have_storage(tensors)
 
 
 def are_materialized(tensors: Sequence[Any]) -> bool:
     """Return whether the memory of each of some dense tensors holds its values, in their order."""
-    return (
-        _PLAIN_CLASSES.issuperset(map(type, tensors))
-        and all(map(Tensor.is_contiguous, tensors))
-        and not any(map(Tensor.is_conj, tensors))
-        and not any(map(Tensor.is_neg, tensors))
-        and not any(map(is_zero_tensor, tensors))
-    )
+    for x in tensors:
+        if type(x) not in _PLAIN_CLASSES or not x.is_contiguous():
+            return False
+        if x.is_conj() or x.is_neg() or is_zero_tensor(x):
+            return False
+    return True
 
 
 def have_storage(tensors: Sequence[Tensor]) -> bool:
     """Return ``False`` if a dense tensor is only a wrapper, as those of ``torch.func`` are."""
     try:
-        list(map(Tensor.data_ptr, tensors))
+        for x in tensors:
+            x.data_ptr()
     except RuntimeError:
         return False
     return True
