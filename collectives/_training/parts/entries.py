@@ -304,7 +304,8 @@ class Catalog:
         if self._selection.independent and parts == 1:
             return first_replica(value)
         if value["parts"] != parts:
-            raise self._error(f"{describe_parts(name, value)}, but this run has {parts}", RENAME)
+            problem = f"{describe_parts(name, value)}, but this run has {parts}"
+            raise self._error(problem, BY_PART_REMEDY)
         if name not in self.holders:
             remedy = "pass the same names to rank_local"
             raise self._error(f"{describe_parts(name, value)}, but this model shares it", remedy)
@@ -314,9 +315,9 @@ class Catalog:
         return rank_error(self._exchange, "load_checkpoint", problem, remedy, kind=CheckpointError)
 
 
-RENAME = (
+BY_PART_REMEDY = (
     "resume on as many ranks as saved this checkpoint, or take the parts from"
-    " read_checkpoint(path). To get one whole model, give each part a name of its own or pass"
+    " read_checkpoint(path). If the parts are slices, you can also get one whole model: pass"
     " dims= to rank_local, resume on the original number of ranks, and save again"
 )
 

@@ -24,7 +24,7 @@ from ..._group_exchanges import simulated_rank
 from ..._utils.reporting import rank_error
 from ...errors import CheckpointError
 from .checkpoint import gather_whole, select_own
-from .entries import RENAME, WHOLE_MODEL, Catalog, describe_parts, first_replica, is_by_part
+from .entries import BY_PART_REMEDY, WHOLE_MODEL, Catalog, describe_parts, first_replica, is_by_part
 from .origin import NOTE, SLICES, Origin
 
 if TYPE_CHECKING:
@@ -212,7 +212,7 @@ class Weights:
             return value["by_part"][part]
         if self.selection.independent:
             return first_replica(value)
-        raise CheckpointError(f"load_state_dict: {describe_parts(key, value)}; {RENAME}")
+        raise CheckpointError(f"load_state_dict: {describe_parts(key, value)}; {BY_PART_REMEDY}")
 
     def _carry(self, whole: StateDict, prefix: str) -> StateDict:
         """Keep the entries that the module cannot hold, and return the entries of part 0.
