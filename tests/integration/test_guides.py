@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any
 
 import pytest
+import torch
+from torch.utils.data import DataLoader
 
-from tests.support.docs import THIRD_PARTY_PAGES, pages_with_code, run_page
+from tests.support.docs import THIRD_PARTY_PAGES, pages_with_code, run_page, script
+from tests.support.parts import make_trainer
 
 # Each of these starts several jobs, or a job of many ranks.
 SLOW_PAGES = [
@@ -35,3 +39,20 @@ def runnable_pages() -> list[object]:
 def test_code_runs(page: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     run_page(page)
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:::lightning")
+@pytest.mark.ranks(3, timeout=60)
+def test_mixture_returns_the_own_rows_of_uneven_batches(rank: int) -> None:
+    namespace: dict[str, Any] = {"__name__": "experts"}
+    exec(script("docs/howto/ranks_that_differ.md", "experts.py"), namespace)
+    torch.manual_seed(0)
+    model = namespace["Mixture"]()
+    x = torch.randn(6, 8).split([1, 0, 5])[rank]
+    expected = sum(expert(model.trunk(x)).tanh() for expert in model.experts.values())
+
+    batches: Any = [x]
+    trainer = make_trainer(use_distributed_sampler=False)
+    (actual,) = trainer.predict(model, DataLoader(batches, batch_size=None))
+    torch.testing.assert_close(actual, expected)
