@@ -86,11 +86,9 @@ class Handshake:
         last_sent = connection.progress.last_sent
         for route in routes:
             peer = route.peer
+            if peer not in last_sent:
+                self._connect(peer)
             number = label.sequence_numbers[peer] = last_sent[peer] = last_sent.get(peer, 0) + 1
-            if number == 1:  # In a large group, a pair connects at its first envelope.
-                self.begin_wait(peer, is_connecting=True)
-                connection.host_transport.connect(peer, self.deadline)
-                connection.progress.wait = None
             key = make_key(self._forward_numbers.get(peer, self._pass_kind), number, self._step)
             header = route.header(key, label.number, self._moment, bits[peer])
             inline = [inputs[i] for i in route.outgoing.inline]
@@ -98,6 +96,15 @@ class Handshake:
                 peer, header, inline, label, is_async=self.is_async
             )
             self.due[peer] = route, key, bits[peer]
+
+    def _connect(self, peer: int) -> None:
+        """In a large job, a pair connects just before its first envelope."""
+        connection = self._call.communicator.connection
+        # This wait doesn't depend on what the peer is doing. It has no sequence number, so the
+        # watchdog never counts it as part of a deadlock.
+        connection.progress.wait = Wait(self.label, self.since, peer, timeout=self.timeout)
+        connection.host_transport.connect(peer, self.deadline)
+        connection.progress.wait = None
 
     def receive(self, results: Sequence[Tensor] = ()) -> None:
         """Wait for the envelopes that are due, verify them, and copy their tensors to the results.
@@ -148,12 +155,12 @@ class Handshake:
             for j in route.incoming.inline:
                 data.readinto(memory_of(results[j]))
 
-    def begin_wait(self, peer: int, *, payload: bool = False, is_connecting: bool = False) -> None:
+    def begin_wait(self, peer: int, *, payload: bool = False) -> None:
         """Record what this rank is blocked on, for the watchdog."""
         number = self.label.sequence_numbers[peer]
         previous = self._call.endpoint.sequence_numbers.get(peer, 0)
         self._call.communicator.progress.wait = Wait(
-            self.label, self.since, peer, number, payload, previous, self.timeout, is_connecting
+            self.label, self.since, peer, number, payload, previous, self.timeout
         )
 
     def merge_bits(self, bits: int) -> None:

@@ -10,6 +10,7 @@ rank asks the peer through these keys of the store:
 ``cycle/<rank>``   Who waits for ``<rank>``, in what looks like a cycle.
 ``stream/<rank>``  The latest ranks to hold back a payload for which this rank's stream may wait.
 ``cause``          Why the group has failed. The first rank to write it wins.
+``warned/<kind>``  How many ranks have waited long enough to log a warning. Only a few do log it.
 
 For example, rank 0 waits for rank 1, and rank 1 waits for rank 0:
 
@@ -90,13 +91,6 @@ class _Holder(NamedTuple):
     sequence_number: int
 
 
-class _WaitChain(NamedTuple):
-    """A wait of this rank, and the ranks that a poll has found it to depend on."""
-
-    wait: Wait | None
-    ranks: list[PublishedStatus]
-
-
 class Watchdog:
     """Monitors the exchanges of one connection.
 
@@ -130,7 +124,7 @@ class Watchdog:
         self._is_awaited = False  # Whether a peer has asked about this rank during that activity.
         self._quiet_since = 0.0
         self._next_poll = 0.0
-        self._chain = _WaitChain(wait=None, ranks=[])
+        self._peer_status: tuple[Wait | None, Status] = None, Status()
         self._has_warned = False
         self._stopped = threading.Event()
 
@@ -177,28 +171,31 @@ class Watchdog:
         The store usually ends with rank 0. A rank without connections can learn the cause only
         there.
         """
-        self.health.attempt(partial(self._count_readers, increment=1))
+        self.health.attempt(partial(self._add, _READERS, 1))
         if self._rank != 0:
             return
         # A waiting rank first has to stall, and then needs a few requests.
         seconds = stall_seconds() + patience(2 * self.health.round_trip)
         deadline = time.monotonic() + seconds
         while time.monotonic() < deadline:
-            readers = self.health.attempt(partial(self._count_readers, increment=0))
+            readers = self.health.attempt(partial(self._add, _READERS, 0))
             if readers is None or readers >= self._size:
                 return
             time.sleep(_READERS_POLL_INTERVAL)
 
-    def chain_of(self, wait: Wait) -> list[PublishedStatus]:
-        """Return the peer of this wait with its status at the last poll. This never blocks.
+    def peer_status(self, wait: Wait) -> Status:
+        """Return the status of this wait's peer as of the last poll. This never blocks."""
+        polled_wait, status = self._peer_status
+        return status if polled_wait is wait else Status()
 
-        If this rank or its peer is connecting, no heartbeats pass between them. The list then goes
-        on with the rank that the peer waits for, and so on.
-        """
-        chain = self._chain
-        if chain.wait is not wait:
-            return []
-        return chain.ranks
+    def read_exit_reason(self, rank: int) -> ExitReason | None:
+        """Return the reason that ``rank`` published when it exited, if the store has one."""
+        status = self.health.attempt(partial(self._get_status, rank))
+        return None if status is None else status.exit_reason
+
+    def count_warning(self, kind: str) -> int | None:
+        """Return how many ranks, including this one, had this warning, or ``None`` if unknown."""
+        return self.health.attempt(partial(self._add, f"warned/{kind}", 1))
 
     # ---- the watchdog thread ---------------------------------------------------------------------
 
@@ -239,7 +236,8 @@ class Watchdog:
 
         cause = self._find_abandoned_rank(status)
         if cause is None and wait is not None:
-            cause = self._read(Cause, "cause") or self._check_peer(status, wait)
+            cause = self._read(Cause, "cause")
+            self._check_peer(wait)
         return cause or self._find_cycle(status)
 
     def _blocked_rank(self, question: str) -> PublishedStatus | None:
@@ -320,22 +318,14 @@ class Watchdog:
         reason = ExitReason("closed that Exchange", self._progress.count)
         return self._peer_lost(rank, waiter, reason)
 
-    def _check_peer(self, status: Status, wait: Wait) -> Cause | None:
-        """Ask a peer that has left, or has closed an Exchange, whether this wait is in vain."""
+    def _check_peer(self, wait: Wait) -> None:
+        """If the peer has exited or closed an Exchange, ask it whether this wait can still end."""
         if wait.peer is None:
-            return None
-        peer_status = self._get_status(wait.peer)
-        ranks = [PublishedStatus(wait.peer, peer_status)]
-        if wait.is_connecting or peer_status.is_connecting:
-            ranks = list(self._follow(status))
-        self._chain = _WaitChain(wait, ranks)
-
-        exit_reason = peer_status.exit_reason
-        if exit_reason and wait.is_connecting:  # The peer may be gone, and unable to answer.
-            return self._peer_lost(self._rank, status, exit_reason)
-        if exit_reason or peer_status.has_closed:
+            return
+        status = self._get_status(wait.peer)
+        self._peer_status = wait, status
+        if status.exit_reason or status.has_closed:
             self._write(f"left/{wait.peer}", self._rank)
-        return None
 
     def _peer_lost(self, rank: int, waiter: Status, reason: ExitReason) -> Cause:
         text = waiter.describe_abandonment(rank, reason)
@@ -415,9 +405,9 @@ class Watchdog:
         first = self._parse(Cause, "cause", published)
         return first or cause
 
-    def _count_readers(self, *, increment: int) -> int:
+    def _add(self, key: str, increment: int) -> int:
         with self.health.waiting(requests=2):
-            return add_to_counter(self._store, _READERS, increment, self._name(_READERS))
+            return add_to_counter(self._store, key, increment, self._name(key))
 
     def _write(self, key: str, record: object) -> None:
         with self.health.waiting():

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from typing import NamedTuple, Protocol
 
 from torch import Tensor
 
 from ..errors import ArgumentError, CollectivesError
+
+MAX_WARNING_RANKS = 4  # At most this many ranks log a problem that affects the entire job.
 
 
 class Ranked(Protocol):
@@ -34,6 +37,14 @@ class RankAndSize(NamedTuple):
 def at_rank(where: Ranked) -> str:
     """Return the rank as it appears in every message, such as ``(rank 0 of 2)``."""
     return f"(rank {where.rank} of {where.size})"
+
+
+def should_warn(rank: int, size: int) -> bool:
+    """Return whether ``rank`` is one of the few that log a problem seen by all ranks.
+
+    They're evenly spaced, e.g. 0, 16, 32 and 48 out of 64, so that no single node has them all.
+    """
+    return rank % math.ceil(size / MAX_WARNING_RANKS) == 0
 
 
 def rank_error(

@@ -103,13 +103,29 @@ def test_store_that_is_watched_gets_no_request_once_it_has_gone() -> None:
         pass
 
 
-def test_store_stays_in_use_if_only_the_idle_connection_closes() -> None:
+@needs_linux("/proc")
+def test_watching_the_store_opens_no_connection_and_leaves_the_client_blocking() -> None:
+    store = TCPStore("127.0.0.1", 0, is_master=True)
+    sockets = {path.readlink() for path in Path("/proc/self/fd").iterdir() if path.is_socket()}
+    socket.setdefaulttimeout(5)
+    try:
+        health = StoreHealth(store)
+    finally:
+        socket.setdefaulttimeout(None)
+    assert health._probe is not None
+    descriptor = health._probe._socket.fileno()
+    assert Path(f"/proc/self/fd/{descriptor}").readlink() in sockets
+    assert os.get_blocking(descriptor)
+
+
+def test_store_stays_in_use_if_only_the_watched_connection_closes() -> None:
     store = TCPStore("127.0.0.1", 0, is_master=True, use_libuv=not IS_WINDOWS)
     store.set("key", "value")
     health = StoreHealth(store)
     assert health._probe is not None
-    health._probe._socket.shutdown(socket.SHUT_RDWR)
-    assert health.read(store, "key") == b"value"
+    with socket.create_connection(("127.0.0.1", store.port)) as health._probe._socket:
+        health._probe._socket.shutdown(socket.SHUT_RDWR)
+        assert health.read(store, "key") == b"value"
 
 
 def test_closing_waits_for_the_request_in_flight() -> None:

@@ -1,0 +1,39 @@
+"""A test mode in which 3 to 5 ranks take the code paths of a large job.
+
+Set ``LARGE_JOB=1`` for pytest, ``make faults`` or ``make programs``. It lowers the thresholds in
+this process and its forks. ``docs/maintaining.md`` explains each threshold.
+"""
+
+from __future__ import annotations
+
+import os
+from types import ModuleType
+
+from collectives._engine import endpoint
+from collectives._network.transports import device, host
+from collectives._operations import algorithms
+from collectives._protocol import transport
+from collectives._runtime import store
+from collectives._utils import reporting
+from collectives.nn import losses
+
+IS_ACTIVE = os.environ.get("LARGE_JOB") == "1"
+
+LOWERED: list[tuple[ModuleType, str, int]] = [
+    (reporting, "MAX_WARNING_RANKS", 1),
+    (algorithms, "MAX_DIRECT_RANKS", 1),
+    (host, "MAX_FULL_MESH_SIZE", 1),
+    (losses, "_MAX_RANKS_TO_GATHER_SUMS", 1),
+    (transport, "_EAGER_BUDGET_BYTES", 256 << 10),  # 4 ranks get the eager limit of 1,024.
+    (device, "MAX_BATCH_SIZE", 4),
+    (device, "_MESSAGES_PER_ROUND", 1),
+    (store, "_POLLS_PER_SECOND", 40),  # 4 ranks poll as rarely as 400.
+    (endpoint, "_MAX_CACHED_TRANSFERS", 128),
+]
+
+
+def apply_if_active() -> None:
+    """Lower the thresholds if ``LARGE_JOB=1``. Call this before the first exchange."""
+    if IS_ACTIVE:
+        for module, name, value in LOWERED:
+            setattr(module, name, value)
