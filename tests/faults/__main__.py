@@ -8,7 +8,7 @@ import math
 import sys
 import time
 
-from tests.support import cuda_emulator, large_job
+from tests.support import cuda_emulator, thresholds
 
 from .endings import ENDINGS
 from .harness import ACCELERATOR, CPU_TRANSPORTS, Fault, run_faults
@@ -51,7 +51,7 @@ def main() -> None:
     parser.add_argument("--quick", action="store_true", help="check as pytest does")
     parser.add_argument("--pytest", action="store_true", help=argparse.SUPPRESS)
     options = parser.parse_args()
-    large_job.apply_if_active()
+    thresholds.apply_if_active()
     faults = [f for f in FAULTS if any(word in f.name for word in options.words or [""])]
     transports = [ACCELERATOR] if cuda_emulator.IS_ACTIVE else list(CPU_TRANSPORTS)
     if options.pytest:

@@ -172,6 +172,8 @@ class PairwiseBackend:
         with suppress(OSError):
             self._listener.shutdown(socket.SHUT_RDWR)  # Unlike close(), this interrupts accept().
         self._listener.close()
+        with self._lock:
+            self._pairs = {}  # They form a reference cycle, which would keep gloo's sockets open.
 
     # ---- startup ---------------------------------------------------------------------------------
 
@@ -237,16 +239,19 @@ class PairwiseBackend:
                 raise TransportTimeoutError
             # gloo would wait forever for a peer that exited right after sending its address.
             if time.monotonic() > next_probe:
-                if self._closed.is_set() or self._has_exited(peer):
+                if self._is_lost(peer):
                     raise ConnectionLostError(peer)
                 next_probe = time.monotonic() + _PROBE_INTERVAL
         if pair.error is None:
             return
-        if isinstance(pair.error, ConnectionError) or self._has_exited(peer):
+        if isinstance(pair.error, ConnectionError) or self._is_lost(peer):
             raise ConnectionLostError(peer)
         raise pair.error
 
-    def _has_exited(self, peer: int) -> bool:
+    def _is_lost(self, peer: int) -> bool:
+        """Return whether this rank or ``peer`` has stopped listening."""
+        if self._closed.is_set():
+            return True
         try:
             socket.create_connection(self._directory.listeners[peer], _PROBE_INTERVAL).close()
         except ConnectionError:
@@ -297,11 +302,12 @@ class PairwiseBackend:
 
     def _accept(self) -> None:
         while not self._closed.is_set():
-            with suppress(OSError):  # If we're out of descriptors, connect() will report it.
+            try:
                 sock, _ = self._listener.accept()
-                start_daemon(partial(self._receive_key, sock), "collectives-connect")
+            except OSError:  # If we're out of descriptors, connect() will report it.
+                self._closed.wait(_CHECK_INTERVAL)
                 continue
-            self._closed.wait(_CHECK_INTERVAL)
+            start_daemon(partial(self._receive_key, sock), "collectives-connect")
 
     def _receive_key(self, sock: socket.socket) -> None:
         """Read one message. Probes are empty, and strangers don't know the token."""
@@ -310,4 +316,5 @@ class PairwiseBackend:
             data = sock.recv(_MAX_MESSAGE_BYTES, socket.MSG_WAITALL)
             message = records.parse(_Message, data, "a gloo address")
             if message.token == self._directory.token and 0 <= message.sender < self._size:
-                self._start_pair(message.sender).put(message.key, bytes.fromhex(message.value))
+                value = bytes.fromhex(message.value)
+                self._start_pair(message.sender).put(message.key, value)

@@ -183,7 +183,7 @@ class EditedStore:
 
     def __init__(self, store: Any, step: str, edit: Callable[[list[bytes]], list[bytes]]) -> None:
         self.set = store.set
-        self.wait = store.wait
+        self.check = store.check
         self._store = store
         self._step = step
         self._edit = edit

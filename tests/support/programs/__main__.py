@@ -9,7 +9,7 @@ from collections import Counter
 
 from tqdm import tqdm  # type: ignore[import-untyped]
 
-from tests.support import large_job
+from tests.support import thresholds
 
 from .generate import programs
 from .judge import check_simulated
@@ -22,7 +22,7 @@ def main() -> None:
     parser.add_argument("count", type=int, nargs="?", default=5000)
     parser.add_argument("--seed", type=int, default=random.randrange(10**6))
     options = parser.parse_args()
-    large_job.apply_if_active()
+    thresholds.apply_if_active()
     print(f'To repeat this run: make programs ARGS="{options.count} --seed {options.seed}"')
     gc.set_threshold(50_000)  # As in conftest.py.
     outcomes: dict[str, str] = {}  # By program, because Hypothesis draws some programs twice.

@@ -1,0 +1,189 @@
+"""How the ranks of a large job connect. ``tests/faults/table.py`` covers ranks that exit."""
+
+from __future__ import annotations
+
+import os
+import resource
+import socket
+import sys
+import time
+from collections.abc import Callable
+from typing import Any
+from unittest import mock
+
+import pytest
+import torch
+import torch.distributed as dist
+
+from adapters.raw_ddp import RawDDPAdapter
+from collectives import Exchange, Ring
+from collectives._network.transports import gloo, host
+from collectives._network.transports.links import Links
+from collectives._network.transports.pairwise import _Message
+from collectives._protocol.records import encode
+from collectives.errors import ContextError, ExchangeMismatch, ExchangeTimeout, PeerLost
+from tests.support.connecting import run_at
+from tests.support.systems import needs_linux
+
+pytestmark = needs_linux("pairwise connections")
+
+
+@pytest.fixture(autouse=True)
+def as_a_large_job(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(host, "MAX_FULL_MESH_SIZE", 1)
+    monkeypatch.setenv("COLLECTIVES_SAME_HOST", "off")
+
+
+def started_ring(group: dist.ProcessGroup | None = None) -> Exchange:
+    """Run one exchange. On 4 or 6 ranks, the ranks at distance 2 aren't connected afterward."""
+    ring = Exchange(Ring, RawDDPAdapter(group), timeout=20)
+    assert ring.shift(torch.tensor(ring.rank)) == (ring.rank - 1) % ring.size
+    return ring
+
+
+def transport_of(ring: Exchange) -> Any:
+    return ring._endpoint.communicator.connection.host_transport
+
+
+def distances(ring: Exchange) -> list[int]:
+    return sorted((peer - ring.rank) % ring.size for peer in transport_of(ring).links.peers)
+
+
+@pytest.mark.ranks(6)
+def test_other_pairs_connect_on_first_use() -> None:
+    ring = started_ring()
+    assert distances(ring) == [1, 3, 5]
+    dist.barrier()
+    assert ring.shift(torch.tensor(ring.rank), 2) == (ring.rank - 2) % 6
+    assert distances(ring) == [1, 2, 3, 4, 5]
+
+
+@pytest.mark.ranks(3)
+def test_small_group_in_a_large_job_opens_no_store_connection(
+    rank: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(host, "MAX_FULL_MESH_SIZE", 2)
+    monkeypatch.setattr(dist.PrefixStore, "clone", None)  # type: ignore[attr-defined]
+    group = dist.new_group([1, 2])
+    if rank > 0:
+        started_ring(group)
+
+
+@pytest.mark.ranks(4)
+def test_late_peer_is_connected_and_diagnosed_as_in_a_small_job(rank: int) -> None:
+    started_ring()
+    impatient = Exchange(Ring, RawDDPAdapter(), timeout=0.3)
+    dist.barrier()
+    if rank == 0:
+        with pytest.raises(ExchangeTimeout, match="rank 2 is not in an exchange"):
+            impatient.shift(torch.ones(1), 2)
+    dist.barrier()
+
+
+@pytest.mark.slow
+@pytest.mark.ranks(4)
+def test_timeout_applies_while_connecting(rank: int) -> None:
+    started_ring()
+    impatient = Exchange(Ring, RawDDPAdapter(), timeout=0.3)
+    if rank == 2:
+        run_at("before sending its address", lambda: time.sleep(60))
+    dist.barrier()
+    if rank == 0:
+        start = time.monotonic()
+        with pytest.raises(ExchangeTimeout, match="rank 0 cannot reach rank 2"):
+            impatient.shift(torch.ones(1), 2)
+        assert time.monotonic() - start < 0.3 + 3
+    dist.barrier()
+
+
+@pytest.mark.slow
+@pytest.mark.ranks(4)
+def test_mismatch_is_detected_on_a_new_pair(rank: int) -> None:
+    ring = started_ring()
+    dist.barrier()
+    with pytest.raises(ExchangeMismatch, match="offset=2"):
+        ring.shift(torch.ones(1), 2 if rank < 2 else 1)
+
+
+@pytest.mark.ranks(4)
+def test_rank_that_has_failed_tells_a_peer_that_connects_later(rank: int) -> None:
+    ring = started_ring()
+    connection = ring._endpoint.communicator.connection
+    assert connection._watchdog is not None
+    connection._watchdog.health.close()  # Rule out the store and the other ranks as sources.
+    mock.patch.object(Links, "forward_cause").start()
+    dist.barrier()
+    if rank == 2:
+        connection.leave("raised ValueError", outcome="failed")
+    dist.barrier()
+    if rank == 0:
+        with pytest.raises(PeerLost, match="rank 2 raised ValueError"):
+            ring.shift(torch.ones(1), 2)
+    dist.barrier()
+
+
+@pytest.mark.ranks(4)
+def test_strangers_cannot_start_a_connection_or_block_the_listener(rank: int) -> None:
+    ring = started_ring()
+    backend = transport_of(ring)._pairwise
+    token = backend._directory.token
+    opposite = (rank + 2) % 4
+    messages = [
+        b"GET / HTTP/1.1\r\n\r\n",
+        encode(_Message("another job", opposite, "0/0", "00")),
+        encode(_Message(token, 4, "0/0", "00")),
+        encode(_Message(token, opposite, "0/0", "not hex")),
+    ]
+    with socket.create_connection(backend._own_address):  # This one never sends anything.
+        for message in messages:
+            with socket.create_connection(backend._own_address) as sock:
+                sock.sendall(message)
+                sock.shutdown(socket.SHUT_WR)
+                assert sock.recv(1) == b""
+        assert sorted(backend._pairs) == sorted(transport_of(ring).links.peers)
+        assert opposite not in backend._pairs
+        dist.barrier()
+        assert ring.shift(torch.tensor(rank), 2) == opposite
+
+
+@pytest.mark.parametrize("spare", [0, 2])
+@pytest.mark.ranks(4)
+def test_running_out_of_descriptors_mentions_ulimit(rank: int, spare: int) -> None:
+    ring = started_ring()
+    dist.barrier()
+    if rank == 0:
+        limit = 16 + max(map(int, os.listdir("/proc/self/fd")))  # noqa: PTH208
+        resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limit))
+        descriptors = []
+        with pytest.raises(OSError, match="Too many"):  # noqa: PT012
+            while True:
+                descriptors.append(os.dup(1))
+        for descriptor in descriptors[:spare]:
+            os.close(descriptor)
+    dist.barrier()
+    if rank % 2 == 0:
+        with pytest.raises(ContextError, match=r"too many open files \(rank 0 of 4\).*ulimit -n"):
+            ring.permute(torch.ones(1), [(0, 2)])
+    dist.barrier()
+
+
+def count_calls(function: Callable[[], object]) -> int:
+    events = []
+    sys.setprofile(lambda _frame, event, _argument: events.append(event))
+    try:
+        function()
+    finally:
+        sys.setprofile(None)
+    return events.count("call")
+
+
+def test_polling_idle_links_makes_no_python_call_per_link() -> None:
+    def poll(num_links: int) -> int:
+        links = Links()
+        backend: gloo.Backend = mock.Mock()
+        for peer in range(num_links):
+            links.add(backend, peer)
+        receivers = (links.receive_heartbeats, links.confirm_notices, links.receive_causes)
+        return sum(map(count_calls, receivers))
+
+    assert poll(100) == poll(1)
