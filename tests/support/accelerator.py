@@ -201,7 +201,8 @@ def pytest_runtest_makereport(
     report = yield
     problems = []
     must_run = IS_EMULATED and item.get_closest_marker("accelerator") is not None
-    if must_run and report.skipped and not hasattr(report, "wasxfail"):
+    may_need_root = item.get_closest_marker("scale") is not None
+    if must_run and not may_need_root and report.skipped and not hasattr(report, "wasxfail"):
         problems.append("every accelerator test must run under the emulator")
     if IS_EMULATED and call.when == "call" and _JOB_DIRECTORY in item.stash:
         problems += _check_reports(item)

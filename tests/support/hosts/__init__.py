@@ -14,6 +14,8 @@ marker ``hosts``. ``python -m tests.support.hosts --help`` shows how to run a sc
 - A function runs in forks of the caller, so a rank starts in milliseconds. The caller must not have
   started threads, process groups or CUDA. A fork keeps the caller's warning filters, and exits as
   an interpreter does. It reports through its output, its exit code and ``cluster.directory``.
+- A rank can also return values with ``record``, and ``count_resources`` measures what it's using.
+- ``LocalHost`` runs a single-node job without root. ``tests/scale`` uses both for large jobs.
 - All hosts share one clock, kernel and file system, so ``time.monotonic()`` is comparable.
 - Delayed links have an MTU of 64,000, so measure loss without a delay. Their copying dominates
   messages of many MiB.
@@ -21,8 +23,18 @@ marker ``hosts``. ``python -m tests.support.hosts --help`` shows how to run a sc
   NCCL does not use this network, but the envelopes and the store do.
 """
 
-from .cluster import MASTER_PORT, Cluster
+from .cluster import MASTER_PORT, Cluster, LocalHost
 from .namespaces import missing_requirement
-from .processes import Job
+from .processes import Job, record
+from .resources import Resources, count_resources
 
-__all__ = ["MASTER_PORT", "Cluster", "Job", "missing_requirement"]
+__all__ = [
+    "MASTER_PORT",
+    "Cluster",
+    "Job",
+    "LocalHost",
+    "Resources",
+    "count_resources",
+    "missing_requirement",
+    "record",
+]

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import math
 import os
+import resource
 import shutil
 import signal
 import socket
@@ -10,7 +12,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
 
@@ -21,7 +23,7 @@ from .namespaces import (
     remove_leftovers,
     tool_environment,
 )
-from .processes import Job, Process, open_descriptors
+from .processes import Job, Process, exit_with_parent, open_descriptors
 
 MASTER_PORT = 29500
 
@@ -68,6 +70,7 @@ class Cluster:
         self.size = size
         self.interfaces = interfaces
         self.ipv6 = ipv6
+        self.master_port = MASTER_PORT
         self._own_address = own_address
         self._delay_ms = delay_ms
         self._prefix = new_prefix()
@@ -79,9 +82,6 @@ class Cluster:
         self._foreign_descriptors: set[int] = set()
 
     def __enter__(self) -> Cluster:
-        if reason := missing_requirement():
-            raise RuntimeError(reason)
-        remove_leftovers()
         self._foreign_descriptors = open_descriptors()
         try:
             self._build()
@@ -148,6 +148,10 @@ class Cluster:
         ranks_per_host: int = 1,
         env: Variables | None = None,
         slurm: bool = False,
+        *,
+        world_size: int | None = None,
+        max_files: int | None = None,
+        quick_exit: bool = False,
     ) -> Job:
         """Start every rank directly, like srun. No launcher ends the others when one fails.
 
@@ -157,8 +161,18 @@ class Cluster:
             env: Further environment variables.
             slurm: Whether to set SLURM's variables instead of ``RANK``, ``WORLD_SIZE`` and
                 ``LOCAL_RANK``.
+            world_size: The total number of ranks, if the last host isn't full. For example, 33
+                ranks with ``ranks_per_host=8`` leave a single rank on the fifth host.
+            max_files: Each rank's limit on open files, like ``ulimit -n``.
+            quick_exit: Whether a function's process exits right after its exit handlers, without
+                running destructors or unloading modules. This saves time in a large job.
         """
-        world_size = self.size * ranks_per_host
+        if world_size is None:
+            world_size = self.size * ranks_per_host
+        if math.ceil(world_size / ranks_per_host) != self.size:
+            raise ValueError(
+                f"{world_size} ranks with {ranks_per_host} per host don't match {self.size} hosts"
+            )
         processes = []
         for rank in range(world_size):
             host, local_rank = divmod(rank, ranks_per_host)
@@ -175,7 +189,10 @@ class Cluster:
                     "SLURM_LOCALID": local_rank,
                 }
             variables = {**self._master(), **place, **(env or {})}
-            processes.append(self._start(host, _in_python(program), variables))
+            process = self._start(
+                host, _in_python(program), variables, max_files=max_files, quick_exit=quick_exit
+            )
+            processes.append(process)
         return Job(processes)
 
     # ---- faults ----------------------------------------------------------------------------------
@@ -242,9 +259,15 @@ class Cluster:
 
     # ---- building --------------------------------------------------------------------------------
 
-    def _build(self) -> None:
+    def _create_directory(self) -> None:
         self.directory = Path(tempfile.mkdtemp(prefix=self._prefix))
         self._cleanup.callback(shutil.rmtree, self.directory)
+
+    def _build(self) -> None:
+        if reason := missing_requirement():
+            raise RuntimeError(reason)
+        remove_leftovers()
+        self._create_directory()
         for namespace in (self._switch, *self._hosts):
             self._cleanup.callback(namespace.delete)
             namespace.create()
@@ -268,6 +291,9 @@ class Cluster:
                 address = self._own_address
             if address:
                 lines.append(f"{address} host{other}\n")
+            if not self.ipv6:
+                # TCPStore warns about every connection whose IPv4-mapped address has no name.
+                lines.append(f"::ffff:{self.address(other)} host{other}-mapped\n")
         (self.directory / f"hosts{host}").write_text("".join(lines))
 
     def _plug_in(self, host: int, interface: int) -> None:
@@ -293,30 +319,75 @@ class Cluster:
     # ---- processes -------------------------------------------------------------------------------
 
     def _master(self) -> Variables:
-        return {"MASTER_ADDR": self.address(0), "MASTER_PORT": MASTER_PORT}
+        return {"MASTER_ADDR": self.address(0), "MASTER_PORT": self.master_port}
 
-    def _start(self, host: int, program: Program, variables: Variables) -> Process:
+    def _start(
+        self,
+        host: int,
+        program: Program,
+        variables: Variables,
+        *,
+        max_files: int | None = None,
+        quick_exit: bool = False,
+    ) -> Process:
         process = Process(
-            main=partial(self._run_on_host, host, program, variables),
+            main=partial(self._run_on_host, host, program, variables, max_files),
             log=self.directory / f"{len(self._processes)}.log",
             foreign_descriptors=self._foreign_descriptors,
+            quick_exit=quick_exit,
         )
         self._processes.append(process)
         return process
 
-    def _run_on_host(self, host: int, program: Program, variables: Variables) -> None:
+    def _run_on_host(
+        self, host: int, program: Program, variables: Variables, max_files: int | None
+    ) -> None:
+        self._enter_host(host)
+        os.chdir(self.directory)
+        _set_environment(variables)
+        if callable(program):
+            # The files that a fork inherits don't count, since a new process wouldn't have them.
+            _limit_open_files(max_files, inherited=len(open_descriptors()))
+            program()
+        else:
+            _limit_open_files(max_files, inherited=0)
+            os.execvp(program[0], [str(argument) for argument in program])
+
+    def _enter_host(self, host: int) -> None:
         files = {
             "/etc/hosts": self.directory / f"hosts{host}",
             "/etc/nsswitch.conf": self.directory / "nsswitch.conf",
         }
         self._hosts[host].enter(files)
         socket.sethostname(f"host{host}")
-        os.chdir(self.directory)
-        _set_environment(variables)
-        if callable(program):
-            program()
-        else:
-            os.execvp(program[0], [str(argument) for argument in program])
+
+
+class LocalHost(Cluster):
+    """A single host that is simply this machine, so it doesn't need root.
+
+    It can launch jobs like any cluster, but it has no separate network to slow down or break.
+    """
+
+    def __init__(self) -> None:
+        super().__init__(1)
+
+    def address(self, host: int, interface: int = 0) -> str:
+        del host, interface
+        return "127.0.0.1"
+
+    def _build(self) -> None:
+        self._create_directory()
+        self._cleanup.callback(self._kill_descendants)
+        self.master_port = _free_port()
+
+    def _kill_descendants(self) -> None:
+        for process in self._processes:
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+
+    def _enter_host(self, host: int) -> None:
+        del host
+        exit_with_parent()  # Without a namespace, a later run couldn't find leftover processes.
 
 
 class _DelayLine:
@@ -349,6 +420,21 @@ def _in_python(program: Program) -> Program:
     if callable(program):
         return program
     return [sys.executable, *program]
+
+
+def _free_port() -> int:
+    """Return an unused port below the range that the kernel assigns to gloo's sockets."""
+    for port in range(20_000 + os.getpid() % 9_000, 32_000):
+        with socket.socket() as probe, suppress(OSError):
+            probe.bind(("", port))
+            return port
+    raise RuntimeError("found no free port for the store")
+
+
+def _limit_open_files(max_files: int | None, inherited: int) -> None:
+    if max_files is not None:
+        limit = max_files + inherited
+        resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limit))
 
 
 def _set_environment(variables: Variables) -> None:

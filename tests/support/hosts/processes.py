@@ -9,6 +9,7 @@ import gc
 import logging
 import mmap
 import os
+import pickle
 import signal
 import sys
 import tempfile
@@ -23,6 +24,8 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 _POLL_SECONDS = 0.01
+_PR_SET_PDEATHSIG = 1
+_RECORDS_VARIABLE = "TEST_HOSTS_RECORDS"
 
 
 class Process:
@@ -33,6 +36,7 @@ class Process:
         log: The file that receives the standard output and error.
         foreign_descriptors: The file descriptors that the fork must not use, such as the pipes of
             pytest.
+        quick_exit: Whether to exit right after the exit handlers, skipping Python's teardown.
 
     Attributes:
         teardown_seconds: How long the fork has used a core, or has waited for one, after the exit
@@ -41,14 +45,20 @@ class Process:
     """
 
     def __init__(
-        self, main: Callable[[], object], log: Path, foreign_descriptors: Collection[int]
+        self,
+        main: Callable[[], object],
+        log: Path,
+        foreign_descriptors: Collection[int],
+        quick_exit: bool = False,
     ) -> None:
         self.log = log
+        self._records = log.with_suffix(".records")
         self.exit_time: float | None = None
         self.teardown_seconds = 0.0
         self._exit_code: int | None = None
         self._busy_before_teardown = ctypes.c_double.from_buffer(mmap.mmap(-1, 8))  # It is shared.
         log.touch()
+        self._records.touch()
         sys.stdout.flush()
         sys.stderr.flush()
         with warnings.catch_warnings():
@@ -56,7 +66,16 @@ class Process:
             self.pid = os.fork()
         if self.pid == 0:
             atexit.register(self._begin_teardown)  # Those that are registered later run earlier.
-            _run_fork(main, log, foreign_descriptors)
+            os.environ[_RECORDS_VARIABLE] = str(self._records)
+            _run_fork(main, log, foreign_descriptors, quick_exit)
+
+    def records(self) -> dict[str, Any]:
+        """Return the values that the process has passed to :func:`record` so far."""
+        values: dict[str, Any] = {}
+        with self._records.open("rb") as file, suppress(EOFError):
+            while True:
+                values |= pickle.load(file)
+        return values
 
     def poll(self) -> int | None:
         """Return the exit code, which is negative after a signal, or ``None`` while it runs."""
@@ -94,6 +113,10 @@ class Job:
         if index is None:
             return "".join(self.output(index) for index in range(len(self.processes)))
         return self.processes[index].log.read_text(errors="replace")
+
+    def records(self) -> list[dict[str, Any]]:
+        """Return the values that each process has passed to :func:`record`."""
+        return [process.records() for process in self.processes]
 
     def wait_for(self, text: str, count: int = 1, timeout: float = 240) -> bool:
         """Return whether ``text`` was printed ``count`` times before the job or the time ended."""
@@ -140,6 +163,17 @@ class Job:
         return None in self.exit_codes()
 
 
+def record(**values: object) -> None:
+    """Send picklable values from a rank to :meth:`Job.records`. They survive a later crash."""
+    with Path(os.environ[_RECORDS_VARIABLE]).open("ab") as file:
+        file.write(pickle.dumps(values))
+
+
+def exit_with_parent() -> None:
+    """Have the kernel kill this process when its parent exits."""
+    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL))
+
+
 def open_descriptors() -> set[int]:
     """Return this process's file descriptors, other than the standard streams."""
     paths = list(Path("/proc/self/fd").iterdir())
@@ -157,7 +191,7 @@ def _busy_seconds(pid: int) -> float:
 
 
 def _run_fork(
-    main: Callable[[], object], log: Path, foreign_descriptors: Collection[int]
+    main: Callable[[], object], log: Path, foreign_descriptors: Collection[int], quick_exit: bool
 ) -> NoReturn:
     try:
         gc.freeze()  # The exit would otherwise copy the memory of every inherited object.
@@ -166,12 +200,23 @@ def _run_fork(
         _restore_default_hooks()
         _drop_foreign_exit_handlers()
         exit_code = _call(main)
+        if quick_exit:
+            _exit_without_teardown(exit_code)
         # Unlike os._exit, this joins threads and runs exit handlers and destructors. Unlike
         # sys.exit, it does not unwind the stack of the caller.
         ctypes.pythonapi.Py_Exit(exit_code)
     finally:
         traceback.print_exc()
         os._exit(1)
+
+
+def _exit_without_teardown(exit_code: int) -> NoReturn:
+    """Join the non-daemon threads and run the exit handlers, as Python does, and then stop."""
+    vars(threading)["_shutdown"]()
+    atexit._run_exitfuncs()
+    sys.stdout.flush()
+    sys.stderr.flush()
+    os._exit(exit_code)
 
 
 def _call(main: Callable[[], object]) -> int:

@@ -1,0 +1,64 @@
+"""Counts what a rank is using, as seen by the kernel. This works with or without the library."""
+
+from __future__ import annotations
+
+import os
+import socket
+import struct
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from .processes import open_descriptors
+
+_DATA_SEGMENTS_OFFSET = 156  # The offset of tcpi_data_segs_out in Linux's struct tcp_info.
+
+
+class Resources(NamedTuple):
+    """A snapshot of one rank's resources.
+
+    Args:
+        store_connections: The open client connections to the TCPStore at ``MASTER_PORT``.
+        store_requests: The TCP segments with data sent over those connections. This is usually one
+            per request. Connections that were already closed aren't included.
+        open_files: The open file descriptors, other than the standard streams.
+        threads: All threads, including the C++ ones.
+    """
+
+    store_connections: int
+    store_requests: int
+    open_files: int
+    threads: int
+
+    def since(self, earlier: Resources) -> Resources:
+        """Return how much each count has grown since an earlier snapshot."""
+        return Resources(*(now - before for now, before in zip(self, earlier, strict=True)))
+
+
+def count_resources() -> Resources:
+    """Return this rank's current counts. Subtract a first snapshot to exclude inherited files."""
+    descriptors = open_descriptors()
+    counts = [_count_store_requests(descriptor) for descriptor in descriptors]
+    requests = [count for count in counts if count is not None]
+    return Resources(
+        store_connections=len(requests),
+        store_requests=sum(requests),
+        open_files=len(descriptors),
+        threads=len(list(Path("/proc/self/task").iterdir())),
+    )
+
+
+def _count_store_requests(descriptor: int) -> int | None:
+    """Return the number of requests sent, or ``None`` if this isn't a connection to the store."""
+    with suppress(OSError):  # It may not be a connected socket, or may have just been closed.
+        connection = socket.socket(fileno=descriptor)
+        try:
+            if connection.family not in (socket.AF_INET, socket.AF_INET6):
+                return None
+            if connection.getpeername()[1] != int(os.environ["MASTER_PORT"]):
+                return None
+            info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 256)
+            return int(struct.unpack_from("I", info, _DATA_SEGMENTS_OFFSET)[0])
+        finally:
+            connection.detach()  # We only borrowed the descriptor.
+    return None
