@@ -10,13 +10,20 @@ The output and the records are deleted at the end of the block.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+import os
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from typing import TypeVar
 
 import pytest
+import torch
+import torch.distributed as dist
 
-from tests.support.hosts import Cluster, Job, LocalHost, missing_requirement
+from tests.support import cuda_emulator
+from tests.support.hosts import Cluster, Job, LocalHost, missing_requirement, record
 from tests.support.hosts.cluster import Program, Variables
+
+T = TypeVar("T")
 
 RANKS_PER_NODE = 8
 
@@ -50,3 +57,40 @@ def large_job(
             max_files=max_files,
             quick_exit=quick_exit,
         )
+
+
+def on_cpus(*world_sizes: int) -> list[object]:
+    """Return cases for a test with the parameters ``world_size`` and ``backend``."""
+    return [pytest.param(size, "gloo", id=f"{size}-cpus") for size in world_sizes]
+
+
+def on_gpus(*world_sizes: int) -> list[object]:
+    """Like :func:`on_cpus`, but with one emulated GPU per rank."""
+    marks = [pytest.mark.accelerator, pytest.mark.emulator]
+    return [pytest.param(size, "nccl", id=f"{size}-gpus", marks=marks) for size in world_sizes]
+
+
+def init_process_group(backend: str) -> torch.device:
+    """Create the default process group in a rank, and return the rank's device."""
+    if backend == "gloo":
+        dist.init_process_group("gloo")
+        return torch.device("cpu")
+    # An emulated machine has fewer than eight GPUs, so we give each rank a separate one.
+    os.environ[cuda_emulator.MACHINE_VARIABLE] = os.environ["RANK"]
+    device = torch.device("cuda", 0)
+    torch.cuda.set_device(device)
+    dist.init_process_group("nccl", device_id=device)
+    return device
+
+
+def in_single_process(function: Callable[[], T]) -> T:
+    """Call a function in a fork and return its result.
+
+    Use this for reference results. A backward pass in pytest's own process could start autograd's
+    threads, and ranks forked after that couldn't use autograd.
+    """
+    with LocalHost() as host:
+        job = host.ranks(lambda: record(result=function()), quick_exit=True)
+        job.check()
+        result: T = job.records()[0]["result"]
+        return result
