@@ -23,8 +23,8 @@ from .machine import describe_gpu_machine
 
 # "latency" times an emulated network between emulated hosts, so GPUs would add nothing to it.
 GPU_PARTS = ["exchange", "halos", "losses", "context", "domain", "safeguards"]
-# "latency" comes first, because it forks this process, which must not have started threads.
-TIMED_PARTS = ["latency", "step", "jitter", "functional", *GPU_PARTS]
+# The first two parts fork this process, so they must run before it starts any threads.
+TIMED_PARTS = ["latency", "large_jobs", "step", "jitter", "functional", *GPU_PARTS]
 TIMED_PARTS += ["open_clip", "gradient_cache", "samples"]
 COUNTED_PARTS = ["bytecodes", "scale", "host"]  # Their results do not depend on the machine.
 
