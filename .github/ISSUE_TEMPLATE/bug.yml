@@ -9,7 +9,9 @@ body:
     id: problem
     attributes:
       label: What happened, and what did you expect?
-      description: Include the error messages and warnings of all ranks.
+      description: >-
+        Include the error messages and warnings from all ranks. If you can, rerun with
+        `COLLECTIVES_FULL_TRACEBACK=on`, so that the tracebacks include this library's frames.
     validations:
       required: true
   - type: textarea

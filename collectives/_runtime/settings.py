@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from datetime import timedelta
 
+from .._utils.tracebacks import FULL_TRACEBACK
 from ..errors import ArgumentError
 
 MAX_TIMEOUT = 1e8  # In seconds.
@@ -33,16 +34,21 @@ def silent_seconds() -> float:
 
 def same_host_enabled() -> bool:
     """Return whether ranks on one host may bypass gloo (``COLLECTIVES_SAME_HOST``)."""
-    text = os.environ.get("COLLECTIVES_SAME_HOST") or "on"
-    if text not in ("on", "off"):
-        raise _invalid_setting("COLLECTIVES_SAME_HOST", '"on" or "off"')
-    return text == "on"
+    return _read_switch("COLLECTIVES_SAME_HOST", default="on")
 
 
 def check_settings() -> None:
     """Raise an ArgumentError if any of the environment variables is invalid."""
     stall_seconds()
     same_host_enabled()
+    _read_switch(FULL_TRACEBACK, default="off")
+
+
+def _read_switch(name: str, *, default: str) -> bool:
+    text = os.environ.get(name) or default
+    if text not in ("on", "off"):
+        raise _invalid_setting(name, '"on" or "off"')
+    return text == "on"
 
 
 def _invalid_setting(name: str, expected: str) -> ArgumentError:

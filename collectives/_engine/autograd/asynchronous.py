@@ -23,6 +23,7 @@ from ..._utils.torch_internals import (
     transforms_active,
     will_run_backward,
 )
+from ..._utils.tracebacks import hide_internal_frames
 from ...errors import ExchangeError
 from .. import async_request
 from ..call import Signature, prepare_call
@@ -181,7 +182,11 @@ class _Start(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, _: Tensor | None) -> tuple[Any, ...]:
-        return None, *ctx.started.take_gradients(ctx)
+        try:
+            return None, *ctx.started.take_gradients(ctx)
+        except ExchangeError as error:
+            hide_internal_frames(error)
+            raise
 
 
 class _Wait(torch.autograd.Function):
@@ -201,17 +206,21 @@ class _Wait(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, _: Tensor | None, *grad_outputs: Tensor | None) -> tuple[Any, ...]:
-        (token,) = ctx.chain_position.begin_backward(ctx)
-        started = ctx.started
-        started.expect_gradients(ctx.backward_pass.start(token, grad_outputs))
-        grad_start = None
-        if not will_run_backward(ctx.start_node):
-            has_gradient = any(x is not None for x in started.take_gradients(ctx))
-            if has_gradient and ctx.start_node is None:
-                # The graph of the inputs was freed before the wait. This gradient makes the hook
-                # from prepare_inputs raise an error.
-                grad_start = empty_output(started.call.device)
-        return None, None, None, grad_start
+        try:
+            (token,) = ctx.chain_position.begin_backward(ctx)
+            started = ctx.started
+            started.expect_gradients(ctx.backward_pass.start(token, grad_outputs))
+            grad_start = None
+            if not will_run_backward(ctx.start_node):
+                has_gradient = any(x is not None for x in started.take_gradients(ctx))
+                if has_gradient and ctx.start_node is None:
+                    # The graph of the inputs was freed before the wait. This gradient makes the
+                    # hook from prepare_inputs raise an error.
+                    grad_start = empty_output(started.call.device)
+            return None, None, None, grad_start
+        except ExchangeError as error:
+            hide_internal_frames(error)
+            raise
 
 
 class _Unwaited:
@@ -292,6 +301,10 @@ class _UnwaitedNode(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, *_: Tensor | None) -> tuple[None, ...]:
-        (token,) = ctx.chain_position.begin_backward(ctx)
-        ctx.unwaited.start_backward(token)
-        return None, None, None
+        try:
+            (token,) = ctx.chain_position.begin_backward(ctx)
+            ctx.unwaited.start_backward(token)
+            return None, None, None
+        except ExchangeError as error:
+            hide_internal_frames(error)
+            raise
