@@ -55,6 +55,8 @@ class Usage(NamedTuple):
 
 # For each global rank, its usage of each operation.
 UsageByRank = Mapping[int, Mapping[str, Usage]]
+# For a rank's wait in an operation, the rank that ultimately caused it.
+_ChainEnds = dict[tuple[int, str], int | None]
 
 
 class Meter:
@@ -165,6 +167,7 @@ def find_straggler(ranks: UsageByRank, operation: str) -> int | None:
         operation: The name of the operation.
     """
     caused: defaultdict[int, float] = defaultdict(float)
+    ends: _ChainEnds = {}
     for rank, usages in ranks.items():
         usage = usages.get(operation)
         if usage is None:
@@ -172,7 +175,7 @@ def find_straggler(ranks: UsageByRank, operation: str) -> int | None:
         is_held_up = usage.idle > _MIN_IDLE_SHARE * usage.elapsed
         if not is_held_up:
             continue
-        cause = _follow_waits(ranks, rank, operation)
+        cause = _follow_waits(ranks, rank, operation, ends)
         if cause is not None:
             caused[cause] += usage.idle
     if not caused:
@@ -185,24 +188,31 @@ def find_straggler(ranks: UsageByRank, operation: str) -> int | None:
     return straggler
 
 
-def _follow_waits(ranks: UsageByRank, rank: int, operation: str) -> int | None:
+def _follow_waits(ranks: UsageByRank, rank: int, operation: str, ends: _ChainEnds) -> int | None:
     """Return the rank at the end of the chain of waits that starts with ``rank``.
 
     There is none if the chain is a cycle, as it is among ranks that take turns at being late, or if
     it leads to a rank whose counters are unknown.
+
+    In a ring, a chain can run through all ranks. We record its end in ``ends`` for every wait along
+    the way, so that no wait is followed twice.
     """
-    visited = set()
-    while (rank, operation) not in visited:
-        visited.add((rank, operation))
+    chain = []
+    while (rank, operation) not in ends:
+        chain.append((rank, operation))
+        ends[rank, operation] = None  # If the chain is a cycle, it stops at this entry.
         peer = ranks[rank][operation].peer
         if peer is None or peer not in ranks:
-            return None
+            break
         delayed_in = _find_delay(ranks, rank, peer, operation)
         if delayed_in is None:
-            return peer
+            ends[rank, operation] = peer
+            break
         rank = peer
         operation = delayed_in
-    return None
+    end = ends[rank, operation]
+    ends.update(dict.fromkeys(chain, end))
+    return end
 
 
 def _find_delay(ranks: UsageByRank, rank: int, peer: int, operation: str) -> str | None:
@@ -228,7 +238,7 @@ def _find_delay(ranks: UsageByRank, rank: int, peer: int, operation: str) -> str
 # ---- the table -----------------------------------------------------------------------------------
 
 
-def report(meter: Meter, world: Exchange | None) -> str:
+def report(meter: Meter, world: Exchange | None, dst: int | None) -> str:
     """Return the table for the ranks of ``world`` or, without communicating, for this rank."""
     own = meter.usage()
     if world is None:
@@ -236,7 +246,9 @@ def report(meter: Meter, world: Exchange | None) -> str:
         unattributed = {operation: usage._replace(peer=None) for operation, usage in own.items()}
         return format_table({0: unattributed}, title="Exchanges of this rank")
     rows = {operation: list(usage) for operation, usage in own.items()}
-    gathered = world.all_gather([rows])
+    gathered = world.all_gather([rows]) if dst is None else world.gather([rows], dst)
+    if gathered is None:
+        return ""
     ranks: dict[int, dict[str, Usage]] = {}
     for rank, rows_of_rank in zip(
         world._endpoint.communicator.connection.global_ranks, gathered, strict=True
