@@ -1,0 +1,78 @@
+"""Gathers tensors by relaying them, so that each rank only talks to a logarithmic number of peers.
+
+A direct gather would connect every rank to every receiver, and those connections stay open. We use
+the peers from ``dissemination.py`` instead, which any collective has already connected. In round k,
+a rank receives from the two ranks at a distance of 3**k. With 9 ranks, rank 4 receives::
+
+    round 0    block 3 from rank 3           block 5 from rank 5
+    round 1    blocks 0, 1, 2 from rank 1    blocks 6, 7, 8 from rank 7
+
+A rank never receives a block twice. With ``dst``, a block only follows its path to that rank, and
+no other rank receives more than half of the blocks.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from .._engine.autograd.communicate import communicate
+from .._protocol.plan import Plan, Transfer
+from .._utils.precision import cat
+from ..topology._group import whole_group
+from .pytrees.metadata import Subject, check_allocation, gather_sizes
+from .steps import resized
+
+if TYPE_CHECKING:
+    from torch import Tensor
+
+    from .._engine.base import ExchangeBase
+
+
+def relay_gather(exchange: ExchangeBase, name: str, x: Tensor, dst: int | None) -> Tensor:
+    """Concatenate every rank's ``x`` along dim 0. Call this under ``no_grad``.
+
+    With ``dst``, the other ranks get an empty tensor.
+    """
+    rank = exchange.rank
+    size = exchange.size
+    group = whole_group(exchange.topology, rank)
+    lengths = [length for (length,) in gather_sizes(exchange, group, Subject(name), [len(x)])]
+    check_allocation(exchange, name, [resized(x, 0, sum(lengths))], [x.device])
+
+    blocks = {rank: x}
+    distance = 1
+    while distance < size:
+        # The channel of a transfer is the rank that its block came from.
+        sends = []
+        receives = []
+        for step in (-distance, distance):
+            receiver = (rank - step) % size
+            sender = (rank + step) % size
+            sends += [Transfer(receiver, i) for i in _blocks_for(receiver, step, size, dst)]
+            receives += [Transfer(sender, i) for i in _blocks_for(rank, step, size, dst)]
+        plan = Plan(name, tuple(sends), tuple(receives))
+        outgoing = [blocks[send.channel] for send in sends]
+        origins = [receive.channel for receive in receives]
+        expected = [resized(x, 0, lengths[origin]) for origin in origins]
+        received = communicate(exchange._endpoint, plan, outgoing, expected, device=x.device)
+        blocks.update(zip(origins, received, strict=True))
+        distance *= 3
+
+    if dst not in (None, rank):
+        return x[:0].clone()
+    return cat([blocks[origin] for origin in range(size)])
+
+
+def _blocks_for(receiver: int, step: int, size: int, dst: int | None) -> list[int]:
+    """Return the ranks whose blocks ``receiver`` gets from the rank ``receiver + step``."""
+    distance = abs(step)
+    half = size // 2
+    final = receiver if dst is None else dst
+    origins = []
+    for offset in range(step - distance // 2, step + distance // 2 + 1):
+        origin = (receiver + offset) % size
+        offset_from_final = (origin - final + half) % size - half
+        # The later rounds can only move a block by multiples of 3 * distance.
+        if (offset_from_final - offset) % (3 * distance) == 0 and -half <= offset < size - half:
+            origins.append(origin)
+    return origins
