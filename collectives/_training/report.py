@@ -238,7 +238,7 @@ def _find_delay(ranks: UsageByRank, rank: int, peer: int, operation: str) -> str
 # ---- the table -----------------------------------------------------------------------------------
 
 
-def report(meter: Meter, world: Exchange | None, dst: int | None) -> str:
+def report(meter: Meter, world: Exchange | None) -> str:
     """Return the table for the ranks of ``world`` or, without communicating, for this rank."""
     own = meter.usage()
     if world is None:
@@ -246,9 +246,7 @@ def report(meter: Meter, world: Exchange | None, dst: int | None) -> str:
         unattributed = {operation: usage._replace(peer=None) for operation, usage in own.items()}
         return format_table({0: unattributed}, title="Exchanges of this rank")
     rows = {operation: list(usage) for operation, usage in own.items()}
-    gathered = world.all_gather([rows]) if dst is None else world.gather([rows], dst)
-    if gathered is None:
-        return ""
+    gathered = world.all_gather([rows])
     ranks: dict[int, dict[str, Usage]] = {}
     for rank, rows_of_rank in zip(
         world._endpoint.communicator.connection.global_ranks, gathered, strict=True

@@ -3,16 +3,20 @@
 When one rank fails, every rank prints a traceback, and our frames would bury the message.
 
 Python adds frames to a traceback while the exception propagates, so they can't be removed where it
-is raised. Each entry point calls :func:`hide_internal_frames` from an ``except`` clause instead.
-Unlike a decorator, that doesn't add a Python call to a healthy exchange.
+is raised. Instead, each entry point is decorated with :func:`short_traceback`.
 """
 
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
+from functools import wraps
 from pathlib import Path
+from typing import Any, TypeVar, cast
 
 from ..errors import ExchangeError
+
+F = TypeVar("F", bound=Callable[..., object])
 
 FULL_TRACEBACK = "COLLECTIVES_FULL_TRACEBACK"
 
@@ -23,6 +27,20 @@ _OUR_PATHS = (
     f"{_ROOT / 'adapters/_lightning'}{os.sep}",
     str(_ROOT / "adapters/raw_ddp.py"),
 )
+
+
+def short_traceback(function: F) -> F:
+    """Decorate an entry point so that an ``ExchangeError`` leaves it without our frames."""
+
+    @wraps(function)
+    def entry_point(*args: Any, **kwargs: Any) -> object:
+        try:
+            return function(*args, **kwargs)
+        except ExchangeError as error:
+            hide_internal_frames(error)
+            raise
+
+    return cast("F", entry_point)
 
 
 def hide_internal_frames(error: BaseException | None) -> None:

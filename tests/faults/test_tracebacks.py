@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import traceback
 from collections.abc import Callable
 from pathlib import Path
@@ -63,9 +64,10 @@ FUNCTIONS: dict[str, Callable[[Tensor], object]] = {
 def our_frames(error: BaseException) -> list[str]:
     """Return the names of the library's functions in the traceback."""
     frames = traceback.extract_tb(error.__traceback__)
-    return [
-        frame.name for frame in frames if any(map(Path(frame.filename).is_relative_to, LIBRARY))
-    ]
+    ours = [frame for frame in frames if any(map(Path(frame.filename).is_relative_to, LIBRARY))]
+    if sys.version_info < (3, 11):  # A bare `raise` restores the frame that contains it.
+        ours = ours[1:]
+    return [frame.name for frame in ours]
 
 
 def catch(function: Callable[..., object], *args: object) -> ExchangeError:
@@ -160,10 +162,9 @@ def test_user_frames_below_ours_are_kept() -> None:
         raise ExchangeError
 
     error = catch(Exchange(topology, RawDDPAdapter(alone=True)).all_reduce, torch.ones(1))
-    assert [frame.name for frame in traceback.extract_tb(error.__traceback__)] == [
-        "catch",
-        "topology",
-    ]
+    first, *_, last = traceback.extract_tb(error.__traceback__)
+    assert (first.name, last.name) == ("catch", "topology")
+    assert our_frames(error) == []
 
 
 @pytest.mark.parametrize("kind", [RuntimeError, ArgumentError])

@@ -23,7 +23,7 @@ from ..._utils.torch_internals import (
     transforms_active,
     will_run_backward,
 )
-from ..._utils.tracebacks import hide_internal_frames
+from ..._utils.tracebacks import short_traceback
 from ...errors import ExchangeError
 from .. import async_request
 from ..call import Signature, prepare_call
@@ -181,12 +181,9 @@ class _Start(torch.autograd.Function):
         return empty_output(started.call.device)
 
     @staticmethod
+    @short_traceback
     def backward(ctx: Any, _: Tensor | None) -> tuple[Any, ...]:
-        try:
-            return None, *ctx.started.take_gradients(ctx)
-        except ExchangeError as error:
-            hide_internal_frames(error)
-            raise
+        return None, *ctx.started.take_gradients(ctx)
 
 
 class _Wait(torch.autograd.Function):
@@ -205,22 +202,19 @@ class _Wait(torch.autograd.Function):
         return ctx.backward_pass.record_forward(ctx, position, results)
 
     @staticmethod
+    @short_traceback
     def backward(ctx: Any, _: Tensor | None, *grad_outputs: Tensor | None) -> tuple[Any, ...]:
-        try:
-            (token,) = ctx.chain_position.begin_backward(ctx)
-            started = ctx.started
-            started.expect_gradients(ctx.backward_pass.start(token, grad_outputs))
-            grad_start = None
-            if not will_run_backward(ctx.start_node):
-                has_gradient = any(x is not None for x in started.take_gradients(ctx))
-                if has_gradient and ctx.start_node is None:
-                    # The graph of the inputs was freed before the wait. This gradient makes the
-                    # hook from prepare_inputs raise an error.
-                    grad_start = empty_output(started.call.device)
-            return None, None, None, grad_start
-        except ExchangeError as error:
-            hide_internal_frames(error)
-            raise
+        (token,) = ctx.chain_position.begin_backward(ctx)
+        started = ctx.started
+        started.expect_gradients(ctx.backward_pass.start(token, grad_outputs))
+        grad_start = None
+        if not will_run_backward(ctx.start_node):
+            has_gradient = any(x is not None for x in started.take_gradients(ctx))
+            if has_gradient and ctx.start_node is None:
+                # The graph of the inputs was freed before the wait. This gradient makes the hook
+                # from prepare_inputs raise an error.
+                grad_start = empty_output(started.call.device)
+        return None, None, None, grad_start
 
 
 class _Unwaited:
@@ -300,11 +294,8 @@ class _UnwaitedNode(torch.autograd.Function):
         return position.finish_forward(ctx, [empty_output(device)])
 
     @staticmethod
+    @short_traceback
     def backward(ctx: Any, *_: Tensor | None) -> tuple[None, ...]:
-        try:
-            (token,) = ctx.chain_position.begin_backward(ctx)
-            ctx.unwaited.start_backward(token)
-            return None, None, None
-        except ExchangeError as error:
-            hide_internal_frames(error)
-            raise
+        (token,) = ctx.chain_position.begin_backward(ctx)
+        ctx.unwaited.start_backward(token)
+        return None, None, None
