@@ -77,6 +77,7 @@ def test_find_launch(environ: dict[str, str], expected: Launch | None) -> None:
 
 FIRST_TASK = {**SRUN, **env("SLURM_PROCID=0 SLURM_GTIDS=0,1 SLURM_TASK_PID=99999999")}
 SCRIPT = "/bin/bash /var/spool/slurmd/job00086/slurm_script"
+STAT = "99999999 (a (b) c) S 77 99999999 99999999 {terminal} -1 4194304"
 
 
 @pytest.mark.parametrize(
@@ -97,11 +98,25 @@ SCRIPT = "/bin/bash /var/spool/slurmd/job00086/slurm_script"
 def test_command_of_a_slurm_task_overrules_its_variables(
     command: str, variables: str, is_alone: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    files = {Path("/proc/99999999/cmdline"): command.replace(" ", "\0") + "\0"}
+    files = {
+        Path("/proc/99999999/cmdline"): command.replace(" ", "\0") + "\0",
+        Path("/proc/99999999/stat"): STAT.format(terminal=34816),
+    }
     with monkeypatch.context() as patch:
         patch.setattr(Path, "read_text", lambda path, **_: files.get(path, ""))
         launch = find_launch({**FIRST_TASK, **env(variables)})
     assert (launch is None) == is_alone
+
+
+@pytest.mark.parametrize("stat", [STAT.format(terminal=0), ""], ids=["no terminal", "unknown"])
+def test_shell_without_a_terminal_is_a_rank(stat: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """``srun bash <<EOF`` inherits SLURM_PTY_PORT if it's started from an interactive shell."""
+    files = {Path("/proc/99999999/cmdline"): "/usr/bin/bash\0", Path("/proc/99999999/stat"): stat}
+    with monkeypatch.context() as patch:
+        patch.setattr(Path, "read_text", lambda path, **_: files.get(path, ""))
+        launch = find_launch({**FIRST_TASK, "SLURM_PTY_PORT": "1"})
+    assert launch is not None
+    assert (launch.rank, launch.size) == (0, 4)
 
 
 @pytest.mark.parametrize(("step", "command"), [("batch", "python train.py"), ("0", SCRIPT)])

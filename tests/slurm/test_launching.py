@@ -125,6 +125,29 @@ def test_interactive_shell_of_two_tasks_is_one_process(cluster: Cluster) -> None
     assert_no_own_warning(output)
 
 
+SHELLS_READING_STDIN = """\
+#!/bin/bash
+#SBATCH --nodes=1 --ntasks-per-node=2
+echo "PORT $SLURM_PTY_PORT."
+srun --kill-on-bad-exit bash <<EOF
+python raw.py
+EOF
+echo "python raw.py" > commands.sh
+srun --kill-on-bad-exit --unbuffered --input=commands.sh bash
+"""
+
+
+def test_job_submitted_from_an_interactive_shell_keeps_its_ranks(cluster: Cluster) -> None:
+    cluster.write("raw.py", GATHER.replace('device="cpu"', 'device="cpu", timeout=100'))
+    cluster.write("job.sh", SHELLS_READING_STDIN)
+    commands = ["while read -r; do python raw.py; done <<< once", "sbatch job.sh"]
+    srun = "srun --nodes=1 --ntasks-per-node=2 --pty bash --rcfile .bashrc"
+    assert "SIZE 1." in run_in_shell(cluster, srun, commands)
+    output = cluster.latest_job().check()
+    assert re.search(r"PORT \d+", output), output  # The job inherited the shell's variables.
+    assert re.findall(r"SIZE (\d)", output) == ["2"] * 4
+
+
 def test_job_that_a_task_submits_is_one_process(cluster: Cluster) -> None:
     cluster.write("raw.py", GATHER)
     cluster.write("job.sh", "#!/bin/bash\necho TASKS $SLURM_STEP_NUM_TASKS.\nexec python raw.py")
