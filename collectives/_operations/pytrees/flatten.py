@@ -442,8 +442,8 @@ def shared_metadata(state_dict: object) -> dict[str, Any]:
     """Return the plain data in the metadata of a state dict that holds on any rank."""
     metadata = {}
     for module, notes in state_dict_metadata(state_dict).items():
-        if isinstance(notes, dict):
-            shared = [key for key in notes if key not in _LOCAL_NOTES]
+        if _is_scalar(module) and isinstance(notes, dict):
+            shared = [key for key in notes if _is_scalar(key) and key not in _LOCAL_NOTES]
             metadata[module] = {key: notes[key] for key in shared if _is_plain(notes[key], depth=0)}
     return metadata
 

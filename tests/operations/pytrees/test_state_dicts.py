@@ -6,6 +6,7 @@ from collections import OrderedDict
 from collections.abc import Callable
 from copy import deepcopy
 from dataclasses import replace
+from enum import Enum
 from typing import Any
 
 import pytest
@@ -144,6 +145,34 @@ def test_objects_in_the_metadata_are_dropped(notes: object) -> None:
         state = make_state()
         state._metadata["0"] = notes
         assert not ring.broadcast(state, 0)._metadata.get("0")
+
+
+class Kind(Enum):
+    A = 1
+
+
+@pytest.mark.parametrize(
+    ("metadata", "expected"),
+    [
+        ("text", {}),
+        ([1, 2], {}),
+        (torch.ones(2), {}),
+        ({Kind.A: {"version": 1}, "": {"version": 2}}, {"": {"version": 2}}),
+        ({"": {Kind.A: 1, "version": 2}}, {"": {"version": 2}}),
+    ],
+    ids=["str", "list", "tensor", "enum module", "enum key"],
+)
+def test_unusual_metadata_is_dropped(metadata: object, expected: object) -> None:
+    @on_ranks(2)
+    @torch.no_grad()
+    def _(ring: Exchange) -> None:
+        state = make_state()
+        state._metadata = metadata
+        for name, operation in OPERATIONS.items():
+            result = operation(ring, state)
+            assert list(result) == list(state), name
+            if result is not state:  # Only the destination of a gather has a result.
+                assert getattr(result, "_metadata", {}) == expected, name
 
 
 @pytest.mark.slow
