@@ -27,7 +27,8 @@ def scan_states(decay: Tensor, state: Tensor, exchange: Exchange, *, axis: Axis 
     periodic. Inputs in fp16 and bf16 are combined in float32 and rounded once.
 
     Every rank must call this with the same shapes. Gradients flow to ``decay`` and ``state`` on the
-    preceding ranks. Call ``join`` on the loss if a rank might not use the result.
+    preceding ranks. Call ``join`` on the loss if a rank might not use the result. If a rank's
+    shard is empty, pass ones as ``decay`` and zeros as ``state``.
 
     Args:
         decay: The product of the decays over this rank's shard. Must be broadcastable with

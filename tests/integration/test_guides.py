@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from copy import deepcopy
 from pathlib import Path
 from typing import Any
 
@@ -56,3 +57,29 @@ def test_mixture_returns_the_own_rows_of_uneven_batches(rank: int) -> None:
     trainer = make_trainer(use_distributed_sampler=False)
     (actual,) = trainer.predict(model, DataLoader(batches, batch_size=None))
     torch.testing.assert_close(actual, expected)
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:::lightning")
+@pytest.mark.ranks(5, 8, timeout=200)
+def test_mixture_trains_with_more_ranks_than_experts(tmp_path: Path) -> None:
+    namespace: dict[str, Any] = {"__name__": "experts"}
+    exec(script("docs/howto/ranks_that_differ.md", "experts.py"), namespace)
+    torch.manual_seed(0)
+    model = namespace["Mixture"]()
+    data: Any = torch.randn(40, 8)
+    layers = torch.nn.ModuleDict({"trunk": model.trunk, "experts": model.experts})
+    reference: Any = deepcopy(layers)
+    optimizer = torch.optim.Adam(reference.parameters())
+    for _ in range(2):
+        optimizer.zero_grad()
+        outputs = sum(expert(reference.trunk(data)).tanh() for expert in reference.experts.values())
+        (outputs - data).square().mean().backward()
+        torch.nn.utils.clip_grad_norm_(reference.parameters(), 0.1)
+        optimizer.step()
+
+    trainer = make_trainer(use_distributed_sampler=True, max_epochs=2, gradient_clip_val=0.1)
+    trainer.fit(model, DataLoader(data, batch_size=len(data)))
+    trainer.save_checkpoint(tmp_path / "mixture.ckpt")
+    saved = torch.load(tmp_path / "mixture.ckpt", weights_only=False)["state_dict"]
+    torch.testing.assert_close(dict(saved), dict(reference.state_dict()))

@@ -11,7 +11,7 @@ from torch import Tensor
 from torch.nn.functional import conv1d, pad
 from torch.testing import assert_close
 
-from collectives import Adapter
+from collectives import Adapter, Exchange, Ring
 from collectives.errors import ArgumentError, ExchangeMismatch
 from collectives.testing import simulate
 from tests.support.docs import ROOT, blocks
@@ -56,11 +56,19 @@ def test_biased_attention_needs_equal_shards() -> None:
             run_recipe(SEQUENCES, "def biased_attention", sizes)
 
 
-def test_scan_needs_one_position_on_each_rank() -> None:
-    run_recipe(SEQUENCES, "def recurrence", [12])
-    run_recipe(SEQUENCES, "def recurrence", [1, 10, 1])
-    with pytest.raises(IndexError):
-        run_recipe(SEQUENCES, "def recurrence", [5, 0, 7])
+@pytest.mark.parametrize("sizes", [*EDGES, [2, 2, 2, 2, 2, 2, 0, 0]], ids=str)
+def test_scan_and_its_gradients_for_any_shards(sizes: list[int]) -> None:
+    recipe = run_recipe(SEQUENCES, "def recurrence", sizes)
+    inputs = [recipe[name].requires_grad_() for name in ("decay", "x")]
+    states, _ = recipe["recurrence"](*inputs)
+    expected = torch.autograd.grad(states.square().sum(), inputs)
+
+    def program(adapter: Adapter) -> None:
+        loss = recipe["program"](adapter).square().sum()
+        Exchange(Ring, adapter).join(loss).backward()
+
+    simulate(len(sizes), program)
+    assert_close([x.grad for x in inputs], list(expected))
 
 
 @pytest.mark.parametrize(
