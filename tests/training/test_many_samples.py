@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import gc
 import sys
+from collections.abc import Iterator
 from typing import Any
 
 import numpy as np
@@ -21,6 +23,18 @@ from tests.support.samples import on_ranks
 sizes = pytest.mark.parametrize("size", [1, 2, 3, 5])
 # Of the tested versions, torch 2.8 itself cannot index a vector of uint16.
 UNSIGNED = torch.uint16 if torch.__version__ >= "2.13" else torch.uint8
+
+
+@pytest.fixture
+def no_garbage_collection() -> Iterator[None]:
+    """Keep the garbage collector from running the package's code inside :func:`count_lines`.
+
+    An earlier test can leave an unfinished ``even_steps`` generator in a reference cycle. Whichever
+    thread triggers the next collection closes that generator, which adds three trace events.
+    """
+    gc.disable()
+    yield
+    gc.enable()
 
 
 def count_lines(batches: list[Tensor], exchange: Exchange, dst: int | None) -> int:
@@ -44,6 +58,7 @@ def count_lines(batches: list[Tensor], exchange: Exchange, dst: int | None) -> i
 
 
 @sizes
+@pytest.mark.usefixtures("no_garbage_collection")
 @pytest.mark.parametrize("dst", [None, 0])
 def test_no_python_runs_for_each_id(size: int, dst: int | None) -> None:
     @on_ranks(size)
