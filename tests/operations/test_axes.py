@@ -85,3 +85,18 @@ def test_an_axis_acts_as_a_ring(name: str, periodic: bool) -> None:
         on_ring = run(CALLS[name], Ring(3, periodic=periodic), ranks)
         along_axis = [on_mesh[rank] for rank in ranks]
         torch.testing.assert_close(along_axis, on_ring, atol=1e-12, rtol=1e-12)
+
+
+def test_tuples_of_axes_that_share_an_axis_are_different_groups() -> None:
+    mesh = Mesh((2, 2, 2), axes=("z", "y", "x"))
+    values = 2.0 ** torch.arange(8).view(2, 2, 2)  # Each set of ranks has a different sum.
+
+    def program(adapter: Adapter) -> None:
+        exchange = Exchange(mesh, adapter)
+        position = mesh.coords(exchange.rank)
+        for dims in [(0,), (0, 1), (0, 2), (1, 2), (0, 1, 2)]:
+            axes = tuple(mesh.axes[dim] for dim in dims)
+            expected = values.sum(dims, keepdim=True).expand_as(values)
+            assert exchange.all_reduce(values[position], axis=axes) == expected[position], axes
+
+    simulate(8, program)
