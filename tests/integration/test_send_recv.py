@@ -45,7 +45,7 @@ def train_in_one_process(model: nn.Module, batches: list[Tensor]) -> None:
 
 
 @pytest.mark.sample("ranks=3")
-@pytest.mark.ranks(1, 2, 3, 4, 6, timeout=100)
+@pytest.mark.ranks(1, 2, 3, 4, 8, timeout=100)
 def test_pipeline_equals_one_process(scripts: Path) -> None:
     script = runpy.run_path(str(scripts / "pipeline.py"), run_name="__main__")
     whole = script["make_model"]()
