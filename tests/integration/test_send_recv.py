@@ -119,7 +119,7 @@ def check_two_pipelines(device: str, *, by_hand: bool) -> None:
     train_in_one_process(whole, list(inputs.split(14)))
     saved = torch.load("two_pipelines.ckpt", map_location="cpu")["state_dict"]
     assert_close(saved, whole.state_dict(prefix="layers."))
-    own_layers = whole[3:] if trainer.global_rank % 2 else whole[:3]
+    own_layers = whole[4:] if trainer.global_rank % 2 else whole[:4]
     assert_close(model.layers.state_dict(), own_layers.state_dict())
 
 
