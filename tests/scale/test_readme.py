@@ -76,7 +76,9 @@ def test_lightning_script_matches_a_single_process(world_size: int, tmp_path: Pa
     with nodes_for(world_size) as cluster:
         path = tmp_path / "train_lightning.py"
         path.write_text(resized_script(cluster.size))
-        job = cluster.ranks(partial(run_and_record, path), RANKS_PER_NODE, slurm=True)
+        job = cluster.ranks(
+            partial(run_and_record, path), RANKS_PER_NODE, slurm=True, quick_exit=True
+        )
         job.check()
         ranks = job.records()
     expected = in_single_process(partial(train_in_one_process, ranks))
