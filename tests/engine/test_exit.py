@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import socket
 import subprocess
 import sys
@@ -22,7 +23,7 @@ from torch.distributed import (  # type: ignore[attr-defined]  # not in __all__
 
 from collectives._network.store_health import StoreHealth, read_key
 from collectives._runtime.store import single_process_store
-from tests.support.systems import IS_WINDOWS, needs_hash_store
+from tests.support.systems import IS_WINDOWS, needs_hash_store, needs_linux
 
 # At any moment of the shutdown, one of these abandoned calls returns from C++.
 ABANDONS_CALLS = """
@@ -103,13 +104,29 @@ def test_store_that_is_watched_gets_no_request_once_it_has_gone() -> None:
         pass
 
 
-def test_store_stays_in_use_if_only_the_idle_connection_closes() -> None:
+@needs_linux("/proc")
+def test_watching_the_store_opens_no_connection_and_leaves_the_client_blocking() -> None:
+    store = TCPStore("127.0.0.1", 0, is_master=True)
+    sockets = {path.readlink() for path in Path("/proc/self/fd").iterdir() if path.is_socket()}
+    socket.setdefaulttimeout(5)
+    try:
+        health = StoreHealth(store)
+    finally:
+        socket.setdefaulttimeout(None)
+    assert health._probe is not None
+    descriptor = health._probe._socket.fileno()
+    assert Path(f"/proc/self/fd/{descriptor}").readlink() in sockets
+    assert os.get_blocking(descriptor)
+
+
+def test_store_stays_in_use_if_only_the_watched_connection_closes() -> None:
     store = TCPStore("127.0.0.1", 0, is_master=True, use_libuv=not IS_WINDOWS)
     store.set("key", "value")
     health = StoreHealth(store)
     assert health._probe is not None
-    health._probe._socket.shutdown(socket.SHUT_RDWR)
-    assert health.read(store, "key") == b"value"
+    with socket.create_connection(("127.0.0.1", store.port)) as health._probe._socket:
+        health._probe._socket.shutdown(socket.SHUT_RDWR)
+        assert health.read(store, "key") == b"value"
 
 
 def test_closing_waits_for_the_request_in_flight() -> None:
