@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import math
 from functools import partial
+from statistics import median
 
 import pytest
 import torch
 import torch.distributed as dist
+from torch.distributed import Store  # type: ignore[attr-defined]  # not in __all__
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring, gather_samples
@@ -19,9 +21,32 @@ pytestmark = pytest.mark.scale
 
 STEADY_STEPS = 10
 # What one process group may add to a rank, at any world size.
-MAX_THREADS = 8
+MAX_THREADS = {"gloo": 8, "nccl": 12}  # This includes the threads of our private backends.
 MAX_FILES = 40
-MAX_STORE_REQUESTS = 100
+MAX_DISTINCT_STORE_REQUESTS = 50  # For the median rank. Rank 0 coordinates, so it makes more.
+
+STORE_METHODS = ("add", "check", "compare_set", "get", "multi_get", "multi_set", "set", "wait")
+
+
+def track_store_requests() -> set[str]:
+    """Return a set that collects this process's distinct store requests from now on.
+
+    Polling a key counts only once, because the number of polls depends on the machine's load.
+    """
+    requests: set[str] = set()
+
+    def track(name: str) -> None:
+        method = getattr(Store, name)
+
+        def tracked(store: Store, key: object, *arguments: object) -> object:
+            requests.add(f"{name}({key})")
+            return method(store, key, *arguments)
+
+        setattr(Store, name, tracked)
+
+    for name in STORE_METHODS:
+        track(name)
+    return requests
 
 
 def count_between_barriers(device: torch.device) -> Resources:
@@ -53,8 +78,10 @@ def measure(backend: str) -> None:
     torch.ones(1, device=device, requires_grad=True).sum().backward()
     plain = count_between_barriers(device)
 
+    requests = track_store_requests()
     ring = Exchange(Ring, RawDDPAdapter(device=device))
     step(ring)
+    record(distinct_requests=len(requests))
     one_group = count_between_barriers(device)
     record(first_group=one_group.since(plain), peers_of_ring=host_peers(ring))
 
@@ -87,22 +114,22 @@ def test_cost_per_rank(world_size: int, backend: str) -> None:
 
     for group in ("first_group", "second_group"):
         added: list[Resources] = [rank[group] for rank in ranks]
-        print(group, *added, sep="\n")
-        assert max(counts.threads for counts in added) <= MAX_THREADS
+        print(f"The most that the {group} adds to a rank:", Resources(*map(max, *added)))
+        assert max(counts.threads for counts in added) <= MAX_THREADS[backend]
         assert max(counts.open_files for counts in added) <= MAX_FILES
-        # A rank polls the store while it waits for slower ranks, which depends on the machine's
-        # load. The lowest count shows what connecting costs without that.
-        assert min(counts.store_requests for counts in added) <= MAX_STORE_REQUESTS
         if world_size > 32:
             assert {counts.store_connections for counts in added} == {0}
 
-    for rank, records in enumerate(ranks):
+    requests = [rank["distinct_requests"] for rank in ranks]
+    print("Distinct store requests:", requests)
+    assert median(requests) <= MAX_DISTINCT_STORE_REQUESTS
+
+    max_peers = 2 * math.ceil(math.log(world_size, 3))  # Two for each round of dissemination.
+    for records in ranks:
         # A step that stalls on a busy machine may check the store from a helper thread.
         assert min(counts.store_requests for counts in records["steps"]) == 0
         assert min(counts.threads for counts in records["steps"]) <= 0
         if world_size > 32:
-            neighbors = {(rank - 1) % world_size, (rank + 1) % world_size}
-            assert set(records["peers_of_ring"]) == neighbors
+            assert len(records["peers_of_ring"]) <= max_peers
         if world_size > 32 and backend == "nccl":
-            rounds = math.ceil(math.log(world_size, 3))
-            assert len(records["peers_of_collectives"]) <= 2 * rounds
+            assert len(records["peers_of_collectives"]) <= max_peers

@@ -38,18 +38,18 @@ class Resources(NamedTuple):
 def count_resources() -> Resources:
     """Return this rank's current counts. Subtract a first snapshot to exclude inherited files."""
     descriptors = open_descriptors()
-    counts = [_count_store_requests(descriptor) for descriptor in descriptors]
-    requests = [count for count in counts if count is not None]
+    # The keys are local ports, because duplicated descriptors share one connection.
+    requests = dict(filter(None, map(_inspect_store_connection, descriptors)))
     return Resources(
         store_connections=len(requests),
-        store_requests=sum(requests),
+        store_requests=sum(requests.values()),
         open_files=len(descriptors),
         threads=len(list(Path("/proc/self/task").iterdir())),
     )
 
 
-def _count_store_requests(descriptor: int) -> int | None:
-    """Return the number of requests sent, or ``None`` if this isn't a connection to the store."""
+def _inspect_store_connection(descriptor: int) -> tuple[int, int] | None:
+    """Return the local port and the number of requests, if this is a connection to the store."""
     with suppress(OSError):  # It may not be a connected socket, or may have just been closed.
         connection = socket.socket(fileno=descriptor)
         try:
@@ -58,7 +58,8 @@ def _count_store_requests(descriptor: int) -> int | None:
             if connection.getpeername()[1] != int(os.environ["MASTER_PORT"]):
                 return None
             info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 256)
-            return int(struct.unpack_from("I", info, _DATA_SEGMENTS_OFFSET)[0])
+            (requests,) = struct.unpack_from("I", info, _DATA_SEGMENTS_OFFSET)
+            return connection.getsockname()[1], requests
         finally:
             connection.detach()  # We only borrowed the descriptor.
     return None
