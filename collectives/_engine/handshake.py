@@ -102,7 +102,7 @@ class Handshake:
         connection = self._call.communicator.connection
         # This wait doesn't depend on what the peer is doing. It has no sequence number, so the
         # watchdog never counts it as part of a deadlock.
-        connection.progress.wait = Wait(self.label, self.since, peer, timeout=self.timeout)
+        connection.progress.wait = Wait(self.label, time.monotonic(), peer, timeout=self.timeout)
         connection.host_transport.connect(peer, self.deadline)
         connection.progress.wait = None
 

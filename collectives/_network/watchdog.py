@@ -194,7 +194,7 @@ class Watchdog:
         return None if status is None else status.exit_reason
 
     def count_warning(self, kind: str) -> int | None:
-        """Return how many ranks, including this one, had this warning, or ``None`` if unknown."""
+        """Count this rank as ready to warn. Return the total so far, or ``None`` if unknown."""
         return self.health.attempt(partial(self._add, f"warned/{kind}", 1))
 
     # ---- the watchdog thread ---------------------------------------------------------------------

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
 from typing import NamedTuple, Protocol
 
@@ -42,9 +41,10 @@ def at_rank(where: Ranked) -> str:
 def should_warn(rank: int, size: int) -> bool:
     """Return whether ``rank`` is one of the few that log a problem seen by all ranks.
 
-    They're evenly spaced, e.g. 0, 16, 32 and 48 out of 64, so that no single node has them all.
+    These are the first and last ranks, e.g. 0, 1, 62 and 63 out of 64. That way, someone is left
+    to log it even if the cause is an entire node, or the first rank on every node.
     """
-    return rank % math.ceil(size / MAX_WARNING_RANKS) == 0
+    return min(rank, size - 1 - rank) < MAX_WARNING_RANKS / 2
 
 
 def rank_error(

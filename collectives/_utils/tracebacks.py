@@ -30,7 +30,7 @@ _OUR_PATHS = (
 
 
 def short_traceback(function: F) -> F:
-    """Decorate an entry point so that an ``ExchangeError`` leaves it without our frames."""
+    """Decorate an entry point to remove our frames from any ``ExchangeError`` that it raises."""
 
     @wraps(function)
     def entry_point(*args: Any, **kwargs: Any) -> object:
@@ -40,6 +40,8 @@ def short_traceback(function: F) -> F:
             hide_internal_frames(error)
             raise
 
+    # Dynamo's recompile limit is per code object, so the entry points must not share one.
+    entry_point.__code__ = entry_point.__code__.replace(co_name=function.__name__)
     return cast("F", entry_point)
 
 

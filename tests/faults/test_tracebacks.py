@@ -186,3 +186,7 @@ def test_error_still_references_the_failed_request(rank: int) -> None:
     assert error.__context__ is not None
     frames = traceback.walk_tb(error.__context__.__traceback__)
     assert any("request" in frame.f_locals for frame, _ in frames)
+
+
+def test_entry_points_do_not_share_a_recompile_limit() -> None:
+    assert Exchange.shift.__code__ is not Exchange.permute.__code__

@@ -69,7 +69,7 @@ class Links:
             self._backend = backend
             for channels in (self._heartbeats, self._notices, self._causes):
                 channels.add(backend, peer)
-            if self._own_notice is not None:  # The peer connected after this rank had failed.
+            if self._own_notice is not None:  # The peer connected after we failed or exited.
                 self._send_notice_once(peer, self._own_notice)
 
     def is_closed(self, peer: int) -> bool:

@@ -39,7 +39,7 @@ from ..._protocol.transport import ConnectionLostError, TransportTimeoutError
 from ..._runtime.store import wait_for_keys
 from ..._runtime.timeouts import start_daemon
 from ..._utils.torch_internals import new_gloo_backend
-from ...errors import MalformedRecord
+from ...errors import MalformedRecord, PeerLost
 from .gloo import BARRIER_TAG
 from .interfaces import SocketAddress, family_of
 
@@ -186,20 +186,31 @@ class PairwiseBackend:
         self._directory = self._share_ports(store, deadline)
         start_daemon(self._accept, "collectives-listener")
         for peers in dissemination(self._rank, self._size):
-            works = []
-            for peer in peers:
-                try:
-                    self.connect(peer, deadline)
-                except (ConnectionLostError, TransportTimeoutError) as error:
-                    raise RuntimeError(f"rank {peer} exited or is unreachable") from error
-                works.append(self.recv([torch.empty(1, device="cpu")], peer, BARRIER_TAG))
-                works.append(self.send([torch.zeros(1, device="cpu")], peer, BARRIER_TAG))
-            for work in works:
-                work.wait(timedelta(seconds=max(deadline - time.monotonic(), _CHECK_INTERVAL)))
+            works = [(peer, work) for peer in peers for work in self._post_barrier(peer, deadline)]
+            for peer, work in works:
+                self._wait_at_barrier(peer, work, deadline)
         self._has_started = True
 
+    def _post_barrier(self, peer: int, deadline: float) -> list[dist.Work]:
+        try:
+            self.connect(peer, deadline)
+        except (ConnectionLostError, TransportTimeoutError) as error:
+            # This early, we can't tell a rank that has exited from a firewall.
+            raise RuntimeError(f"rank {peer} exited or is unreachable") from error
+        sent, received = torch.zeros(2, 1, dtype=torch.uint8, device="cpu")
+        return [self.recv([received], peer, BARRIER_TAG), self.send([sent], peer, BARRIER_TAG)]
+
+    def _wait_at_barrier(self, peer: int, work: dist.Work, deadline: float) -> None:
+        try:
+            work.wait(timedelta(seconds=max(deadline - time.monotonic(), _CHECK_INTERVAL)))
+        except RuntimeError as error:
+            if time.monotonic() > deadline:
+                raise
+            text = f"rank {peer} exited while the ranks were connecting. Check its logs."
+            raise PeerLost(text) from error
+
     def _share_ports(self, store: Store, deadline: float) -> _Directory:
-        """Gather the ports on rank 0, which publishes them. Compressed, each takes a few bytes."""
+        """Gather the ports on rank 0, which publishes them, compressed to a few bytes per rank."""
         what = f"the list of ports that rank {self._rank} read from the store"
         records.write_record(store, f"port/{self._rank}", self._own_address)
         if self._rank == 0:
@@ -293,6 +304,8 @@ class PairwiseBackend:
             try:
                 with socket.create_connection(self._directory.listeners[peer], None) as sock:
                     sock.sendall(records.encode(message))
+                    # close() isn't enough if a DataLoader worker was just forked with this socket.
+                    sock.shutdown(socket.SHUT_WR)
                     return
             except OSError as error:
                 # A network that worked at startup may recover before the exchange times out.

@@ -19,7 +19,7 @@ from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring
 from collectives._network.transports import gloo, host
 from collectives._network.transports.links import Links
-from collectives._network.transports.pairwise import _Message
+from collectives._network.transports.pairwise import PairwiseBackend, _Message
 from collectives._protocol.records import encode
 from collectives.errors import ContextError, ExchangeMismatch, ExchangeTimeout, PeerLost
 from tests.support.connecting import run_at
@@ -56,6 +56,45 @@ def test_other_pairs_connect_on_first_use() -> None:
     dist.barrier()
     assert ring.shift(torch.tensor(ring.rank), 2) == (ring.rank - 2) % 6
     assert distances(ring) == [1, 2, 3, 4, 5]
+
+
+@pytest.mark.ranks(4)
+def test_pair_connects_while_a_fork_holds_a_copy_of_the_socket() -> None:
+    connect = socket.create_connection
+
+    def connect_and_duplicate(*arguments: Any) -> socket.socket:
+        sock = connect(*arguments)
+        os.dup(sock.fileno())
+        return sock
+
+    mock.patch.object(socket, "create_connection", connect_and_duplicate).start()
+    started_ring()
+
+
+@pytest.mark.ranks(2)
+def test_ranks_may_have_different_default_dtypes(rank: int) -> None:
+    torch.set_default_dtype([torch.float32, torch.float64][rank])
+    started_ring()
+
+
+@pytest.mark.ranks(2)
+def test_rank_that_exits_in_the_startup_barrier_is_named(rank: int) -> None:
+    def exit_before_posting() -> None:
+        dist.barrier()
+        os._exit(0)
+
+    wait = PairwiseBackend._wait_at_barrier
+
+    def let_the_peer_exit(*arguments: Any) -> None:
+        dist.barrier()
+        wait(*arguments)
+
+    if rank == 1:
+        run_at("after connecting", exit_before_posting)
+    else:
+        mock.patch.object(PairwiseBackend, "_wait_at_barrier", let_the_peer_exit).start()
+    with pytest.raises(PeerLost, match="rank 1 exited while the ranks were connecting"):
+        started_ring()
 
 
 @pytest.mark.ranks(3)
