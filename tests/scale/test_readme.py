@@ -40,7 +40,7 @@ def resized_script(num_nodes: int) -> str:
 
 def run_and_record(path: Path) -> None:
     """Run the script, and record this rank's batches and its initial and final weights."""
-    encoders = []
+    encoders: list[nn.Linear] = []
     batches = []
 
     def observe(module: nn.Module, inputs: tuple[Tensor, ...]) -> None:
