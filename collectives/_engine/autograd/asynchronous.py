@@ -23,6 +23,7 @@ from ..._utils.torch_internals import (
     transforms_active,
     will_run_backward,
 )
+from ..._utils.tracebacks import short_traceback
 from ...errors import ExchangeError
 from .. import async_request
 from ..call import Signature, prepare_call
@@ -180,6 +181,7 @@ class _Start(torch.autograd.Function):
         return empty_output(started.call.device)
 
     @staticmethod
+    @short_traceback
     def backward(ctx: Any, _: Tensor | None) -> tuple[Any, ...]:
         return None, *ctx.started.take_gradients(ctx)
 
@@ -200,6 +202,7 @@ class _Wait(torch.autograd.Function):
         return ctx.backward_pass.record_forward(ctx, position, results)
 
     @staticmethod
+    @short_traceback
     def backward(ctx: Any, _: Tensor | None, *grad_outputs: Tensor | None) -> tuple[Any, ...]:
         (token,) = ctx.chain_position.begin_backward(ctx)
         started = ctx.started
@@ -291,6 +294,7 @@ class _UnwaitedNode(torch.autograd.Function):
         return position.finish_forward(ctx, [empty_output(device)])
 
     @staticmethod
+    @short_traceback
     def backward(ctx: Any, *_: Tensor | None) -> tuple[None, ...]:
         (token,) = ctx.chain_position.begin_backward(ctx)
         ctx.unwaited.start_backward(token)
