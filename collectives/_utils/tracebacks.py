@@ -32,7 +32,6 @@ _OUR_PATHS = (
 def short_traceback(function: F) -> F:
     """Decorate an entry point to remove our frames from any ``ExchangeError`` that it raises."""
 
-    @wraps(function)
     def entry_point(*args: Any, **kwargs: Any) -> object:
         try:
             return function(*args, **kwargs)
@@ -42,7 +41,7 @@ def short_traceback(function: F) -> F:
 
     # Dynamo's recompile limit is per code object, so the entry points must not share one.
     entry_point.__code__ = entry_point.__code__.replace(co_name=function.__name__)
-    return cast("F", entry_point)
+    return cast("F", wraps(function)(entry_point))
 
 
 def hide_internal_frames(error: BaseException | None) -> None:
