@@ -226,3 +226,14 @@ def test_polling_idle_links_makes_no_python_call_per_link() -> None:
         return sum(map(count_calls, receivers))
 
     assert poll(100) == poll(1)
+
+
+@pytest.mark.ranks(6)
+def test_only_a_few_ranks_list_the_mismatched_calls(rank: int) -> None:
+    ring = Exchange(Ring, RawDDPAdapter())
+    with pytest.raises(
+        ExchangeMismatch, match=r"(?s)the shapes differ.*shapes='discover'"
+    ) as caught:
+        ring.all_reduce(ring.shift(torch.ones(2 if rank == 0 else 1)))
+    # Only ranks 0, 1 and 5 can find the mismatch.
+    assert ("is in exchange #1" in str(caught.value)) == (rank not in (2, 3))
