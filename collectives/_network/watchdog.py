@@ -194,7 +194,7 @@ class Watchdog:
         return None if status is None else status.exit_reason
 
     def count_warning(self, kind: str) -> int | None:
-        """Count this rank as ready to warn. Return the total so far, or ``None`` if unknown."""
+        """Increment the number of ranks with this warning. Return it, or ``None`` on failure."""
         return self.health.attempt(partial(self._add, f"warned/{kind}", 1))
 
     # ---- the watchdog thread ---------------------------------------------------------------------
