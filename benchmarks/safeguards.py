@@ -14,7 +14,7 @@ import torch
 import torch.distributed as dist
 from torch.utils.data import DataLoader, TensorDataset
 
-from collectives._training.overrides import restore
+from collectives._utils.overrides import restore
 from examples.exchange_lightning import Model
 
 from .harness import Times, device, format_ratio, format_table, is_tiny, run_ranks, synchronize

@@ -53,14 +53,14 @@ if torch.__version__ < "2.8.dev0":  # Prereleases of 2.8, as in NVIDIA's contain
     )
 
 from . import errors, functional
+from ._data.even_steps import even_steps
+from ._data.gather_samples import gather_samples
+from ._data.sampler import distributed_sampler
 from ._operations.p2p import Received
 from ._operations.pytrees.pending import Pending
+from ._rank_local.checkpoint_file import read_checkpoint
+from ._rank_local.parameters import LocalParts, independent_replicas, rank_local
 from ._runtime.context import Context
-from ._training.data.even_steps import even_steps
-from ._training.data.sampler import distributed_sampler
-from ._training.data.samples import gather_samples
-from ._training.parts.checkpoint import read_checkpoint
-from ._training.parts.local_parts import LocalParts, independent_replicas, rank_local
 from ._training.tracker import Tracker
 from .exchange import Adapter, Exchange
 from .topology import Graph, Mesh, Ring, Schedule

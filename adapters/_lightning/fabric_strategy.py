@@ -8,15 +8,15 @@ from typing import TYPE_CHECKING, Any
 from torch.nn.parallel import DistributedDataParallel
 
 from collectives import LocalParts
+from collectives._rank_local.save_load import read_own_checkpoint, write_checkpoint
+from collectives._rank_local.state import find_parts
 from collectives._training.ddp import needs_ddp
-from collectives._training.overrides import override, restore
-from collectives._training.parts.saving import read_own_checkpoint, write_checkpoint
-from collectives._training.parts.state import find_parts
+from collectives._utils.overrides import override, restore
 from collectives._utils.torch_internals import ignored_by_ddp
 
 from . import internals
 from .packages import EitherPackage, import_packages
-from .parts import PartsMixin, sync_scaler
+from .rank_local import PartsMixin, sync_scaler
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from torch import nn
     from torch.optim import Optimizer
 
-    from collectives._training.parts.state import PartsState
+    from collectives._rank_local.state import PartsState
 
     Method = Callable[..., Any]
 

@@ -7,10 +7,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from collectives._utils.classes import is_instance
+from collectives._utils.duck_typing import is_instance
 
 if TYPE_CHECKING:
-    from .hints import EpochLoop, EvaluationLoop, Strategy, Trainer
+    from .type_hints import EpochLoop, EvaluationLoop, Strategy, Trainer
 
 BROADCAST_SIGTERM = "_broadcast_sigterm_tensor"  # Older releases have no such broadcast to skip.
 

@@ -14,7 +14,7 @@ from typing import Any
 
 from collectives.errors import ArgumentError
 
-from .state import is_too_old, packages_of
+from .trainer_state import is_too_old, packages_of
 
 
 def import_packages(*names: str) -> list[Any]:

@@ -13,19 +13,19 @@ from typing import TYPE_CHECKING, Any
 
 from torch import distributed as dist
 
-from collectives._training.overrides import override, restore
+from collectives._utils.overrides import override, restore
 from collectives.errors import ExchangeError
 
 from . import internals
 from .bases import Callback
 from .callback import install_callback
 from .signals import DeferredSignals
-from .state import is_plain_ddp, make_world
+from .trainer_state import is_plain_ddp, make_world
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from .hints import EpochLoop, FitLoop, Strategy, Trainer
+    from .type_hints import EpochLoop, FitLoop, Strategy, Trainer
 
 
 class Preemption(Callback):

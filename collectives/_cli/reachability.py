@@ -15,9 +15,9 @@ from typing import NamedTuple
 
 from torch.distributed import Store  # type: ignore[attr-defined]  # not in __all__
 
-from .._network.transports import interfaces
+from .._network.transports import nics
 from .._network.transports.address import default_address, external_addresses, gloo_interfaces
-from .._network.transports.interfaces import SocketAddress, family_of, is_loopback
+from .._network.transports.nics import SocketAddress, family_of, is_loopback
 from .finding import Finding
 
 # These limit the sockets that a rank opens at once.
@@ -36,7 +36,7 @@ class Network(NamedTuple):
     """Where a rank listens.
 
     Args:
-        host: The :func:`~collectives._network.transports.interfaces.network_identity` of the rank.
+        host: The :func:`~collectives._network.transports.nics.network_identity` of the rank.
         used: The listener on the address that gloo would use, if that is known.
         origin: Why gloo would use that address.
         alternatives: The listeners on other addresses, with the most promising one first.
@@ -83,7 +83,7 @@ def start_listening(
 
     def listen(addresses: list[str]) -> list[Listener]:
         listeners = []
-        for endpoint in interfaces.listen(addresses, sockets):
+        for endpoint in nics.listen(addresses, sockets):
             interface = names.get(endpoint.address, "")
             listeners.append(Listener(endpoint, interface))
         return listeners
@@ -98,7 +98,7 @@ def start_listening(
         selectable = _first_addresses(names) - {address}
         others = [x.address for x in external_addresses(store) if x.address in selectable]
     return Network(
-        host=interfaces.network_identity(),
+        host=nics.network_identity(),
         used=used,
         origin=origin,
         alternatives=listen(others[:_MAX_ALTERNATIVES]),
@@ -108,7 +108,7 @@ def start_listening(
 
 def interface_names() -> dict[str, str]:
     """Map each address of this host to the name of its interface."""
-    return {entry.address: entry.interface for entry in interfaces.list_addresses()}
+    return {entry.address: entry.interface for entry in nics.list_addresses()}
 
 
 def _first_addresses(names: Mapping[str, str]) -> set[str]:
@@ -139,7 +139,7 @@ def try_peers(own: Network, peers: Mapping[int, Network], timeout: float) -> lis
         if network.used is not None and network.host != own.host:
             listeners = [network.used, *network.alternatives]
             endpoints += [listener.endpoint for listener in listeners]
-    failures = interfaces.probe(endpoints, timeout)
+    failures = nics.probe(endpoints, timeout)
 
     attempts = []
     for rank, network in peers.items():
@@ -160,7 +160,7 @@ def try_connecting(host: str, port: int, timeout: float) -> str:
     try:
         socket.create_connection((host, port), timeout).close()
     except TimeoutError:
-        return interfaces.TIMED_OUT
+        return nics.TIMED_OUT
     except OSError as error:
         return error.strerror or str(error)
     except (OverflowError, UnicodeError):  # The endpoint may have come from the store.

@@ -2,7 +2,7 @@
 
 An envelope says which call its sender is in, and holds the payload if that is small and on the CPU
 (see ``_protocol/envelope.py``). A neighbor operation trades one envelope with each peer. The ranks
-of a native collective agree in several rounds (see ``agreement.py``).
+of a native collective agree in several rounds (see ``collective_handshake.py``).
 """
 
 from __future__ import annotations

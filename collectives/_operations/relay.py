@@ -19,8 +19,8 @@ from .._engine.autograd.communicate import communicate
 from .._protocol.plan import Plan, Transfer
 from .._utils.precision import cat
 from ..topology._group import whole_group
-from .pytrees.metadata import Subject, check_allocation, gather_sizes
-from .steps import resized
+from .host_values import Subject, check_allocation, gather_sizes
+from .primitives import resized
 
 if TYPE_CHECKING:
     from torch import Tensor

@@ -15,7 +15,7 @@ from .._protocol.records import add_to_counter, read_counter
 from .._utils.reporting import RankAndSize, at_rank, rank_error
 from .._utils.torch_internals import ignored_by_ddp, rebuild_ddp_buckets, uses_ddp_reducer
 from ..errors import ContextError, ExchangeMismatch
-from .agreement import counters, gather_json, missing_somewhere
+from .coordination import counters, gather_json, missing_somewhere
 
 if TYPE_CHECKING:
     from collections.abc import Container, Mapping, Sequence

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor, nn
 
 from .._utils.values import checksum
-from .agreement import is_equal_everywhere, missing_somewhere
+from .coordination import is_equal_everywhere, missing_somewhere
 from .ddp import abbreviate, shared_parameters, shared_tensors
 
 if TYPE_CHECKING:

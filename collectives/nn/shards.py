@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, cast
 
 import torch
 
-from .._utils.classes import is_instance
+from .._utils.duck_typing import is_instance
 from ..errors import ArgumentError
 
 if TYPE_CHECKING:

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 import torch
 
-from .._runtime.bind import GroupChoice, find_context
-from .._utils.classes import has_attributes
+from .._runtime.process_group import GroupChoice, find_context
+from .._utils.duck_typing import has_attributes
 from ..errors import ArgumentError
 from ..exchange import Adapter
 from .axes import as_axes

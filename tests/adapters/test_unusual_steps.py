@@ -21,7 +21,7 @@ from torch.utils.checkpoint import checkpoint
 
 from adapters.lightning import LightningAdapter
 from collectives import Exchange, Mesh, Ring
-from collectives._network import heartbeat
+from collectives._network import status_probe
 from collectives._training import ddp
 from tests.support import accelerator
 from tests.support.docs import ROOT, blocks
@@ -320,8 +320,8 @@ def test_waiting_rank_names_the_missing_join(
             (tmp_path / "warning").write_text(text % arguments)
             os._exit(0)
 
-    monkeypatch.setattr(heartbeat, "WARN_AFTER", 2.0)
-    monkeypatch.setattr(heartbeat._log, "warning", save_and_exit)
+    monkeypatch.setattr(status_probe, "WARN_AFTER", 2.0)
+    monkeypatch.setattr(status_probe._log, "warning", save_and_exit)
     if case == "fine-tuning":
         model = FineTuner(save_untrained(tmp_path), has_adapter=False)
     else:

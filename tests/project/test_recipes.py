@@ -12,7 +12,7 @@ import torch
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Mesh, Ring, functional
 from collectives._operations.collective_call import CollectiveCall
-from collectives._operations.steps import Later, Leaves, Steps, specs_of
+from collectives._operations.primitives import Later, Leaves, Steps, specs_of
 from collectives.testing import simulate
 from tests.support import accelerator
 from tests.support.docs import blocks

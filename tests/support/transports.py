@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from collectives._network.transports import loopback
+from collectives._network.transports import tcp
 
 # Linux uses the first two. macOS and Windows use the sockets, whichever one a test asks for.
 TRANSPORTS = ("same_host", "gloo", "sockets")
@@ -15,4 +15,4 @@ def use_transport(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     assert name in TRANSPORTS
     monkeypatch.setenv("COLLECTIVES_SAME_HOST", "on" if name == "same_host" else "off")
     if name == "sockets":
-        monkeypatch.setattr(loopback, "REPLACES_GLOO", True)
+        monkeypatch.setattr(tcp, "REPLACES_GLOO", True)

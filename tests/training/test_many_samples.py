@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader, DistributedSampler
 
-import collectives._training.data
+import collectives._data
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Mesh, Ring, distributed_sampler, gather_samples
 from collectives.errors import ArgumentError, ExchangeMismatch
@@ -40,7 +40,7 @@ def no_garbage_collection() -> Iterator[None]:
 
 def count_lines(batches: list[Tensor], exchange: Exchange, dst: int | None) -> int:
     """Count the calls and lines that the package runs. Calls alone would miss a plain loop."""
-    (package,) = collectives._training.data.__path__
+    (package,) = collectives._data.__path__
     events = []
 
     def trace(frame: Any, event: str, _: object) -> Any:

@@ -24,7 +24,7 @@ from torch.utils.checkpoint import checkpoint
 
 from collectives._utils.call_site import find_running_modules
 from collectives._utils.torch_internals import TorchDispatchMode
-from collectives.testing import _slopes
+from collectives.testing import _finite_differences
 from tests.support.fake_world import fake_world
 
 
@@ -60,13 +60,13 @@ def test_the_node_of_a_leaf() -> None:
     check(
         "variable",
         dir(torch.autograd.graph.get_gradient_edge(x).node),
-        "_engine.autograd.absent:propagate_absence",
+        "_engine.autograd.none_grads:propagate_absence",
         "_engine.autograd.fsdp:_find_usages",
         "_engine.autograd.join:is_constant",
         "_engine.autograd.skipped:_input_leaves",
     )
     if torch.__version__ >= "2.10":
-        check("grad_dtype", dir(x), "_engine.autograd.absent:_fill_absent_grad")
+        check("grad_dtype", dir(x), "_engine.autograd.none_grads:_fill_absent_grad")
 
 
 @pytest.mark.usefixtures("world")
@@ -85,16 +85,16 @@ def test_the_prefix_of_a_compiled_module() -> None:
         "_orig_mod",
         [name.partition(".")[0] for name in compiled.state_dict()],
         "_operations.neighborhood:_signature",
-        "_training.parts.entries",
-        "_training.parts.selection:_NamesAndPatterns.__contains__",
-        "_training.parts.selection:_ignore_in_ddp",
+        "_rank_local.resharding",
+        "_rank_local.selection:_NamesAndPatterns.__contains__",
+        "_rank_local.selection:_ignore_in_ddp",
     )
 
 
 @pytest.mark.usefixtures("world")
 def test_the_attributes_of_ddp() -> None:
     names = dir(DistributedDataParallel(nn.Linear(1, 1), init_sync=False))
-    check("module", names, "nn.gradient_cache:_find_ddp", "_training.parts.entries")
+    check("module", names, "nn.gradient_cache:_find_ddp", "_rank_local.resharding")
     check(
         "require_backward_grad_sync",
         names,
@@ -118,7 +118,7 @@ def test_the_error_of_ddp_for_a_reentrant_checkpoint() -> None:
 def test_the_sharded_optimizer() -> None:
     from torch.distributed.optim import ZeroRedundancyOptimizer
 
-    user = "_training.parts.state:PartsState.check_optimizers"
+    user = "_rank_local.state:PartsState.check_optimizers"
     check("consolidate_state_dict", dir(ZeroRedundancyOptimizer), user)
 
 
@@ -144,7 +144,7 @@ def test_the_operators_that_gradcheck_treats_specially() -> None:
     check("randperm", text, "testing._exact:ExactMode._draw")
     check("rrelu", text, "testing._exact:ExactMode._draw")
     check("attention", text, "testing._exact:ExactMode.__torch_dispatch__")
-    check("backward", text, "testing._slopes:ConstantsMode.__torch_dispatch__")
+    check("backward", text, "testing._finite_differences:ConstantsMode.__torch_dispatch__")
     registered = torch._C._dispatch_get_all_op_names()
     check("aten::_grouped_mm", registered, "testing._exact:ExactMode.__torch_dispatch__")
 
@@ -173,4 +173,6 @@ SENDING_CALLS = [
 def test_the_operators_that_send(pattern: str, call: Any) -> None:
     with Operators() as names:  # type: ignore[no-untyped-call]
         call(torch.ones(2))
-    assert any(map(getattr(_slopes, pattern).match, names)), f"mend testing._slopes:{pattern}"
+    assert any(map(getattr(_finite_differences, pattern).match, names)), (
+        f"mend testing._finite_differences:{pattern}"
+    )

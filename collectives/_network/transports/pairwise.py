@@ -41,7 +41,7 @@ from ..._runtime.timeouts import start_daemon
 from ..._utils.torch_internals import new_gloo_backend
 from ...errors import MalformedRecord, PeerLost
 from .gloo import BARRIER_TAG
-from .interfaces import SocketAddress, family_of
+from .nics import SocketAddress, family_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -20,10 +20,10 @@ from ..sharded.layout import Layout, Split, overlay
 from ..sharded.local import assemble, localize
 from ..sharded.local_map import map_heads
 from ..torch_internals import disable_subclass_functions
+from .allowlist import is_from_transformers
 from .kernels import intercepted
 from .masks import LazyMask, MaskRecipe
 from .requirements import assumed_parameters
-from .stock import is_from_transformers
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

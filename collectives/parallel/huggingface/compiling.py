@@ -13,7 +13,7 @@ import torch
 
 from .._core import disable_compile, inline_or_skip
 from ..torch_internals import active_compiler, call_with_compiler
-from .stock import is_trusted
+from .allowlist import is_trusted
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -43,6 +43,7 @@ from ..sharded import ShardedTensor, full_tensor
 from ..sharded.generators import seed_shard
 from ..sharded.local import assemble, linear_map, localize
 from ..sharded.tensor import is_split, layout_of
+from .allowlist import is_stock
 from .attention import (
     BATCH_ARGUMENTS,
     AttentionCall,
@@ -58,7 +59,6 @@ from .compiling import compile_only_callees, skip_deprecation_wrapper
 from .kernels import has_sharded_argument
 from .masks import LazyMask, MaskRecipe
 from .routers import recorded_router_logits, records_router_logits, router_layout
-from .stock import is_stock
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -16,9 +16,9 @@ from torch.nn.functional import pad
 from .._core import disable_compile, find_documents, pytree, rank_error, tensor_version
 from ..sharded import full_tensor
 from ..torch_internals import make_wrapper_subclass
+from .allowlist import is_from_transformers
 from .kernels import intercepted
 from .state import is_any_running, running_conversion
-from .stock import is_from_transformers
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence

@@ -26,6 +26,7 @@ from ..consistency import comparable_inputs
 from ..conversion import Attachment
 from ..overrides import Override
 from ..sharded import full_tensor
+from .allowlist import is_stock_forward
 from .attention import intercept_attention
 from .cache import CACHE_NAMES, MissingCache, find_caches
 from .compiling import compile_only_callees
@@ -34,7 +35,6 @@ from .layers import LayerForward
 from .masks import intercept_masks
 from .probe import probe
 from .state import running, running_conversion
-from .stock import is_stock_forward
 
 if TYPE_CHECKING:
     from transformers import PreTrainedModel

@@ -27,11 +27,11 @@ from ...errors import ExchangeError
 from .._core import tensor_version
 from ..arguments import Parameters
 from ..torch_internals import preserve_fsdp_forward_order
+from .allowlist import user_hooks
 from .attention import AttentionCall, LocalMask, Projections
 from .layers import LayerForward, TokenArguments
 from .masks import LazyMask
 from .state import running
-from .stock import user_hooks
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

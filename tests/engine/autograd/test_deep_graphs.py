@@ -26,8 +26,8 @@ from torch.utils.checkpoint import checkpoint
 from adapters.lightning import LightningAdapter, RankLocalStrategy
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Ring, rank_local
-from collectives._engine.autograd import absent, skipped, token
-from collectives._utils.graph import protect, walk
+from collectives._engine.autograd import none_grads, skipped, token
+from collectives._utils.autograd_graph import protect, walk
 from collectives._utils.torch_internals import is_hook_node, saved_tensors_freed
 from collectives.nn import gradient_cache
 from collectives.parallel import full_tensor, local_map, shard
@@ -243,7 +243,7 @@ def test_visits_grow_linearly_with_the_ticks(is_async: bool, uses_results: bool)
     def count_visits(ticks: int) -> int:
         with (
             mock.patch.object(token, "saved_tensors_freed", wraps=saved_tensors_freed) as freed,
-            mock.patch.object(absent, "is_hook_node", wraps=is_hook_node) as absence,
+            mock.patch.object(none_grads, "is_hook_node", wraps=is_hook_node) as absence,
             mock.patch.object(
                 skipped, "_edges_without_tokens", wraps=skipped._edges_without_tokens
             ) as watched,

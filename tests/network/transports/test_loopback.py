@@ -25,8 +25,8 @@ from torch.distributed import FileStore, Store  # type: ignore[attr-defined]  # 
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring
-from collectives._network.transports import gloo, loopback
-from collectives._network.transports.loopback import LoopbackBackend
+from collectives._network.transports import gloo, tcp
+from collectives._network.transports.tcp import LoopbackBackend
 from collectives._protocol.records import parse, write_record
 from collectives.errors import ContextError, ExchangeTimeout, PeerLost
 from tests.support.transports import use_transport
@@ -217,13 +217,13 @@ def test_rank_may_vanish_right_after_its_last_exchange(
     exchange = Exchange(Ring, RawDDPAdapter())
     exchange.shift(torch.ones(1))
     if rank == 1:
-        write = loopback._Pair.write
+        write = tcp._Pair.write
 
-        def write_late(pair: loopback._Pair) -> None:
+        def write_late(pair: tcp._Pair) -> None:
             time.sleep(0.1)
             write(pair)
 
-        monkeypatch.setattr(loopback._Pair, "write", write_late)
+        monkeypatch.setattr(tcp._Pair, "write", write_late)
         time.sleep(0.5)
     assert exchange.shift(torch.tensor(rank)) == 1 - rank
     if rank == 1:
@@ -242,7 +242,7 @@ def is_rejected(stranger: socket.socket) -> bool:
 STRANGERS = {  # What they send.
     "silent": b"",
     "junk": b"GET / HTTP/1.1\r\n" * 100,
-    "a valid message": loopback._HEADER.pack(0, 12) + bytes(12),
+    "a valid message": tcp._HEADER.pack(0, 12) + bytes(12),
 }
 
 
@@ -254,7 +254,7 @@ def test_strangers_neither_get_in_nor_fail_the_job(
     with ThreadPoolExecutor() as pool, ExitStack() as sockets:
         first = pool.submit(connect, 0, 2)
         store.wait(["0"], TIMEOUT)
-        address = "127.0.0.1", parse(loopback._Ports, store.get("0"), "the ports").listening
+        address = "127.0.0.1", parse(tcp._Ports, store.get("0"), "the ports").listening
         strangers = []
         for _ in range(count):
             stranger = sockets.enter_context(socket.create_connection(address, SECONDS))
@@ -288,7 +288,7 @@ def test_ranks_listen_only_on_loopback_and_only_until_they_have_connected(
 
 def test_wait_for_a_rank_that_never_connects_ends_and_names_it(store: Store) -> None:
     threads = set(threading.enumerate())
-    write_record(store, "1", loopback._Ports(listening=1, outgoing=[1]))
+    write_record(store, "1", tcp._Ports(listening=1, outgoing=[1]))
     with pytest.raises(TimeoutError, match="rank 1 did not connect"):
         LoopbackBackend(store, 0, 2, timeout=0.2)
     assert set(threading.enumerate()) <= threads
@@ -306,7 +306,7 @@ def test_longest_timeout_is_accepted(store: Store) -> None:
 @pytest.mark.ranks(2, 3)
 def test_several_hosts_get_a_clear_error(rank: int, monkeypatch: pytest.MonkeyPatch) -> None:
     use_transport("sockets", monkeypatch)
-    monkeypatch.setattr(loopback, "_HOSTNAME", "desk" if rank == 1 else "laptop")
+    monkeypatch.setattr(tcp, "_HOSTNAME", "desk" if rank == 1 else "laptop")
     message = "host is 'desk' there and 'laptop' here.*run all ranks on one host"
     with pytest.raises(ContextError, match=message):
         Exchange(Ring, RawDDPAdapter()).shift(torch.ones(1))
@@ -317,7 +317,7 @@ def test_several_hosts_get_a_clear_error(rank: int, monkeypatch: pytest.MonkeyPa
 def test_connection_failure_does_not_blame_gloo(rank: int, monkeypatch: pytest.MonkeyPatch) -> None:
     use_transport("sockets", monkeypatch)
     if rank == 1:  # This address is reserved for documentation.
-        monkeypatch.setattr(loopback, "one_host_address", lambda: "192.0.2.1")
+        monkeypatch.setattr(tcp, "one_host_address", lambda: "192.0.2.1")
     expected = ContextError if rank == 1 else PeerLost
     with pytest.raises(expected, match=r"over the loopback interface.*must run on one host"):
         Exchange(Ring, RawDDPAdapter()).shift(torch.ones(1))

@@ -18,8 +18,8 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from collectives._network.transports import same_host
-from collectives._network.transports.same_host import SameHost, connect, host_identity
+from collectives._network.transports import intra_node
+from collectives._network.transports.intra_node import SameHost, connect, host_identity
 from collectives._protocol.transport import (
     MAX_EAGER_BYTES,
     MAX_HEADER_BYTES,
@@ -46,13 +46,13 @@ STEPS = ["listen", "connect", "accept", "probe"]
 def reads(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """The IDs of the processes whose memory has been read."""
     pids = []
-    read = same_host._read_remote
+    read = intra_node._read_remote
 
     def record(pid: int, *args: int) -> None:
         pids.append(pid)
         read(pid, *args)
 
-    monkeypatch.setattr(same_host, "_read_remote", record)
+    monkeypatch.setattr(intra_node, "_read_remote", record)
     return pids
 
 
@@ -123,7 +123,7 @@ def test_socket_of_someone_else_is_told_nothing(owner: str, reads: list[int]) ->
         listener.listen()  # The kernel records the process that makes this call.
 
     with unix_socket() as listener:
-        listener.bind(same_host._socket_name(token))
+        listener.bind(intra_node._socket_name(token))
         with other_process(listen) as pid:
             claimed = pid if owner == "another user" else os.getpid()
             assert connect(forged_store(0, [token, claimed]), 1, range(2), 20) is None
@@ -139,7 +139,7 @@ def test_name_of_another_program_is_refused(name: str) -> None:
 
 
 def greeting(rank: int, token: str = TOKEN) -> bytes:
-    return same_host._GREETING.pack(rank, ctypes.addressof(SECRET), token.encode())
+    return intra_node._GREETING.pack(rank, ctypes.addressof(SECRET), token.encode())
 
 
 GREETINGS = {
@@ -158,11 +158,11 @@ GREETINGS = {
 def test_only_the_rank_itself_is_accepted(
     case: str, reads: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    listen = same_host._Connector.listen
+    listen = intra_node._Connector.listen
 
     def listen_and_greet(self: Any, listener: ExitStack) -> Any:
         endpoint = listen(self, listener)
-        name = same_host._socket_name(endpoint.token)
+        name = intra_node._socket_name(endpoint.token)
         if case == "from another process":
             stack.enter_context(other_process(lambda: client.connect(name)))
         else:
@@ -171,7 +171,7 @@ def test_only_the_rank_itself_is_accepted(
             client.send(GREETINGS[case])
         return endpoint
 
-    monkeypatch.setattr(same_host._Connector, "listen", listen_and_greet)
+    monkeypatch.setattr(intra_node._Connector, "listen", listen_and_greet)
     with ExitStack() as stack, unix_socket() as client:
         host = connect(forged_store(1, [TOKEN, os.getpid()]), 0, range(2), 20)
     assert (host is not None) == (case == "valid")
@@ -204,8 +204,8 @@ def test_ranks_cannot_be_swapped() -> None:
 
 # ---- frames --------------------------------------------------------------------------------------
 
-FRAGMENT = b"F" + bytes(same_host._MAX_FRAME_BYTES)
-OFFER = b"P" + same_host._LOCATION.pack(ctypes.addressof(SECRET), 32)
+FRAGMENT = b"F" + bytes(intra_node._MAX_FRAME_BYTES)
+OFFER = b"P" + intra_node._LOCATION.pack(ctypes.addressof(SECRET), 32)
 
 
 @contextmanager
@@ -214,7 +214,7 @@ def connected() -> Iterator[tuple[SameHost, socket.socket]]:
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with ours, theirs:
         ours.settimeout(0)
-        connection = same_host._PeerSocket(0, 1, os.getpid(), ours)
+        connection = intra_node._PeerSocket(0, 1, os.getpid(), ours)
         yield SameHost({1: connection}, remote_reads=True), theirs
 
 
@@ -233,7 +233,7 @@ BAD_FRAMES = {
 
 @pytest.mark.parametrize("case", BAD_FRAMES)
 def test_bad_frame_raises(case: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(same_host, "_MAX_UNREAD_OFFERS", 10)
+    monkeypatch.setattr(intra_node, "_MAX_UNREAD_OFFERS", 10)
     *harmless, last = BAD_FRAMES[case]
     with connected() as (host, peer):
         for frame in harmless:
@@ -248,7 +248,7 @@ def test_longest_envelope_arrives() -> None:
     envelope = os.urandom(MAX_HEADER_BYTES + MAX_EAGER_BYTES)
     with connected() as (host, peer), ThreadPoolExecutor(1) as pool:
         peer.settimeout(0)
-        sender = SameHost({0: same_host._PeerSocket(1, 0, os.getpid(), peer)}, remote_reads=True)
+        sender = SameHost({0: intra_node._PeerSocket(1, 0, os.getpid(), peer)}, remote_reads=True)
         sender.send_envelope(0, [envelope])
         host.send_envelope(1, [b"reply"])
         reply = pool.submit(sender.receive_envelope, 0, time.monotonic() + 20)
@@ -262,7 +262,7 @@ FRAMES = st.one_of(
         b"".join
     ),
     st.sampled_from([0, 1, 2**63, 2**64 - 1]).map(
-        lambda at: b"P" + same_host._LOCATION.pack(at, 32)
+        lambda at: b"P" + intra_node._LOCATION.pack(at, 32)
     ),
 )
 

@@ -24,7 +24,8 @@ from torch.utils.data import default_collate
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Graph, Mesh, Ring
 from collectives._operations import collective_call as participants
-from collectives._operations.pytrees import discovery, metadata, send
+from collectives._operations import host_values
+from collectives._operations.pytrees import discovery, send
 from collectives._operations.pytrees.flatten import flatten, unflatten
 from collectives.errors import ArgumentError, ExchangeError, ExchangeMismatch, PeerLost
 from collectives.testing import Simulation, simulate
@@ -613,10 +614,10 @@ def test_length_of_python_values_is_bounded(
     def program(adapter: Adapter) -> None:
         getattr(Exchange(Ring, adapter), operation)("x" * 2000)
 
-    monkeypatch.setattr(metadata, "MAX_MESSAGE_BYTES", 1000)
+    monkeypatch.setattr(host_values, "MAX_MESSAGE_BYTES", 1000)
     with pytest.raises(ArgumentError, match="may take 1000 bytes"):
         simulate(2, program)
-    monkeypatch.setattr(metadata, "_check_own_length", lambda *_: None)
+    monkeypatch.setattr(host_values, "_check_own_length", lambda *_: None)
     with pytest.raises(ExchangeError, match="announced a description of 2004 bytes"):
         simulate(2, program)
 

@@ -15,7 +15,7 @@ from torch import nn
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring, gather_samples
-from collectives._training.parts.origin import NOTE
+from collectives._rank_local.provenance import NOTE
 from tests.support.samples import Pair, on_ranks
 
 OPERATIONS: dict[str, Callable[[Any, Any], Any]] = {

@@ -21,7 +21,7 @@ from collectives.parallel import (
     to_local,
 )
 from collectives.parallel.conversion import find_conversions
-from collectives.parallel.huggingface.stock import is_stock
+from collectives.parallel.huggingface.allowlist import is_stock
 from collectives.testing import simulate
 from tests.support import accelerator
 from tests.support.context_jobs import (

@@ -18,14 +18,14 @@ from torch.utils.data import (
 )
 
 from collectives import Context, Exchange
-from collectives._runtime.bind import GroupChoice, complete_context, find_context
-from collectives._training.agreement import world_exchange
-from collectives._utils.classes import is_instance
+from collectives._runtime.process_group import GroupChoice, complete_context, find_context
+from collectives._training.coordination import world_exchange
+from collectives._utils.duck_typing import is_instance
 from collectives._utils.torch_internals import pytree
 from collectives.errors import ContextError
 
 if TYPE_CHECKING:
-    from .hints import Fabric, Strategy, Trainer
+    from .type_hints import Fabric, Strategy, Trainer
 
 _LIGHTNING_PACKAGES = ("lightning", "lightning_fabric", "pytorch_lightning")
 # The modules in which Lightning defines its default hooks.

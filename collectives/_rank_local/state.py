@@ -11,24 +11,24 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
-from ..._engine.endpoint import single_rank_hooks
-from ..._utils.call_site import find_running_modules
-from ..._utils.reporting import RankAndSize, rank_error
-from ..._utils.torch_internals import active_ddp, assume_constant_result
-from ...errors import ArgumentError, CheckpointError, CollectivesError, ContextError
-from ..agreement import companion, gather_integers, run_on_all_ranks
-from ..ddp import check_same_tensors, shared_tensors
+from .._engine.endpoint import single_rank_hooks
+from .._training.coordination import companion, gather_integers, run_on_all_ranks
+from .._training.ddp import check_same_tensors, shared_tensors
+from .._utils.call_site import find_running_modules
+from .._utils.reporting import RankAndSize, rank_error
+from .._utils.torch_internals import active_ddp, assume_constant_result
+from ..errors import ArgumentError, CheckpointError, CollectivesError, ContextError
 from . import gradients
-from .entries import Catalog
-from .run import Run, start_replicas, warn_if_buffers_differ, warn_if_drifted
-from .weights import Weights, is_alone
+from .grad_hooks import Run, start_replicas, warn_if_buffers_differ, warn_if_drifted
+from .resharding import Catalog
+from .state_dict_hooks import Weights, is_alone
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
     from torch import nn
 
-    from ...exchange import Exchange
+    from ..exchange import Exchange
     from .selection import Selection
 
 _ATTRIBUTE = "_local_parts_state"

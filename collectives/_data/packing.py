@@ -18,8 +18,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from ..._operations.pytrees.flatten import is_value
-from ..._utils.precision import cat
+from .._operations.pytrees.flatten import is_value
+from .._utils.precision import cat
 
 _MAX_ELEMENTS = 2**14  # For a larger tensor, the further copies would cost more than they save.
 _MIN_ROWS = 3  # Fewer records of one layout are sent whole, which is then cheaper.

@@ -1,6 +1,6 @@
 """Saves a model whose ranks differ in one ordinary file, as if one process held the whole model.
 
-Rank 0 collects the entries of the parts (see ``entries.py``), and adds them to its own checkpoint.
+Rank 0 collects the rank-local entries (see ``resharding.py``) and adds them to its own checkpoint.
 Whatever else another rank saves, such as the state of its data loader, goes under ``"by_rank"`` if
 it differs from rank 0's. It stays serialized until it returns to that rank in a resumed run.
 """
@@ -23,20 +23,20 @@ from fsspec.core import url_to_fs
 from fsspec.implementations.local import LocalFileSystem
 from torch import Tensor
 
-from ..._engine.autograd.communicate import communicate
-from ..._protocol.plan import Plan, Transfer, spec_of
-from ..._protocol.records import PathText
-from ..._utils.torch_internals import pytree, state_dict_metadata, with_metadata
-from ...errors import CheckpointError
-from ..agreement import gather_json, run_on_all_ranks
-from .entries import ABSENT, PARAMS, WHOLE_MODEL, is_by_part
-from .origin import SLICES, without_origin
+from .._engine.autograd.communicate import communicate
+from .._protocol.plan import Plan, Transfer, spec_of
+from .._protocol.records import PathText
+from .._training.coordination import gather_json, run_on_all_ranks
+from .._utils.torch_internals import pytree, state_dict_metadata, with_metadata
+from ..errors import CheckpointError
+from .provenance import SLICES, without_origin
+from .resharding import ABSENT, PARAMS, WHOLE_MODEL, is_by_part
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
-    from ...exchange import Exchange
-    from .entries import Catalog, Location, Scope
+    from ..exchange import Exchange
+    from .resharding import Catalog, Location, Scope
 
     Checkpoint = dict[str, Any]
     Path = str | os.PathLike[str]

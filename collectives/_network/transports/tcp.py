@@ -31,7 +31,7 @@ from ..._protocol.transport import memory_of
 from ..._runtime.timeouts import start_daemon
 from .address import one_host_address
 from .gloo import PROBE_TAG
-from .interfaces import family_of
+from .nics import family_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator

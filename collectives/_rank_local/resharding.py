@@ -30,19 +30,19 @@ from typing import TYPE_CHECKING, Any, TypeGuard
 import torch
 from torch import Tensor
 
-from ..._utils.reporting import rank_error
-from ..._utils.torch_internals import state_dict_metadata, with_metadata
-from ...errors import CheckpointError
-from ..agreement import gather_json
-from .origin import without_origin
+from .._training.coordination import gather_json
+from .._utils.reporting import rank_error
+from .._utils.torch_internals import state_dict_metadata, with_metadata
+from ..errors import CheckpointError
+from .provenance import without_origin
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
     from torch.optim import Optimizer
 
-    from ...errors import CollectivesError
-    from ...exchange import Exchange
+    from ..errors import CollectivesError
+    from ..exchange import Exchange
     from .selection import Place, Selection
 
 Location = tuple[Any, ...]  # The keys that lead from a checkpoint to one of its values.

@@ -19,9 +19,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from ..._engine.arguments import checked
-from ..._operations.pytrees.discovery import CustomContainerError, encode_structure
-from ..._operations.pytrees.flatten import (
+from .._engine.arguments import checked
+from .._operations.pytrees.discovery import CustomContainerError, encode_structure
+from .._operations.pytrees.flatten import (
     Container,
     flatten,
     is_tensor_or_array,
@@ -29,13 +29,13 @@ from ..._operations.pytrees.flatten import (
     may_hold_records,
     open_container,
 )
-from ..._utils.classes import is_instance
-from ..._utils.precision import cat
-from ..._utils.values import to_builtin
-from .records import layout_of
+from .._utils.duck_typing import is_instance
+from .._utils.precision import cat
+from .._utils.values import to_builtin
+from .packing import layout_of
 
 if TYPE_CHECKING:
-    from ...exchange import Exchange
+    from ..exchange import Exchange
 
 NAME = "gather_samples"
 _SAME_FORM = (

@@ -1,6 +1,6 @@
 """Follows which part a module holds, through ``state_dict`` and ``load_state_dict``.
 
-The metadata of a state dict tells what it is (see ``origin.py``)::
+The metadata of a state dict tells what it is (see ``provenance.py``)::
 
     metadata            the state dict has            on loading it, the module
     NOTE: (1, 4)        the second of four parts      checks that this is its part
@@ -20,18 +20,25 @@ from typing import TYPE_CHECKING, Any
 from torch import Size, Tensor
 from torch import distributed as dist
 
-from ..._group_exchanges import simulated_rank
-from ..._utils.reporting import rank_error
-from ...errors import CheckpointError
-from .checkpoint import gather_whole, select_own
-from .entries import BY_PART_REMEDY, WHOLE_MODEL, Catalog, describe_parts, first_replica, is_by_part
-from .origin import NOTE, SLICES, Origin
+from .._group_exchanges import simulated_rank
+from .._utils.reporting import rank_error
+from ..errors import CheckpointError
+from .checkpoint_file import gather_whole, select_own
+from .provenance import NOTE, SLICES, Origin
+from .resharding import (
+    BY_PART_REMEDY,
+    WHOLE_MODEL,
+    Catalog,
+    describe_parts,
+    first_replica,
+    is_by_part,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from ...exchange import Exchange
-    from .run import Run
+    from ..exchange import Exchange
+    from .grad_hooks import Run
     from .selection import Place, Selection
 
     StateDict = dict[str, Any]

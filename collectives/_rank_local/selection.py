@@ -9,26 +9,26 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from torch import Tensor, nn
 from torch import distributed as dist
 
-from ..._utils.reporting import rank_error
-from ..._utils.torch_internals import (
+from .._training.coordination import gather_json
+from .._training.ddp import abbreviate, named_tensors
+from .._utils.reporting import rank_error
+from .._utils.torch_internals import (
     ignored_by_ddp,
     is_sharded_by_others,
     set_ignored_by_ddp,
     without_wrappers,
 )
-from ...errors import ContextError
-from ...topology._group import group_along
-from ...topology.mesh import index_of_axis
-from ..agreement import gather_json
-from ..ddp import abbreviate, named_tensors
+from ..errors import ContextError
+from ..topology._group import group_along
+from ..topology.mesh import index_of_axis
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
     from torch.nn.parallel import DistributedDataParallel
 
-    from ...exchange import Exchange
-    from ...topology._group import Group
+    from ..exchange import Exchange
+    from ..topology._group import Group
 
 
 class Place(NamedTuple):

@@ -11,7 +11,7 @@ last row, whose id has occurred before. The rows arrive as 0, 2, 4, 1, 3, and ar
 ``dst``, only that rank has the result, so rank 1 sends the row there to be compared.
 
 The items of a list may be *records* with tensors of any shapes. They travel by field
-(``records.py``), in one buffer for each dtype and device.
+(``packing.py``), in one buffer for each dtype and device.
 """
 
 from __future__ import annotations
@@ -26,29 +26,29 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from ..._operations.collective_call import CollectiveCall
-from ..._operations.pytrees.discovery import decode_tree, decode_values, encode_tree, encode_values
-from ..._operations.pytrees.flatten import unflatten
-from ..._operations.pytrees.metadata import Subject, gather_bytes
-from ..._operations.pytrees.send import flatten_checked
-from ..._operations.relay import relay_gather
-from ..._utils.compiler import disable_compile
-from ..._utils.precision import cat
-from ..._utils.reporting import rank_error
-from ..._utils.values import format_arguments
-from ...topology._group import whole_group
+from .._operations.collective_call import CollectiveCall
+from .._operations.host_values import Subject, gather_bytes
+from .._operations.pytrees.discovery import decode_tree, decode_values, encode_tree, encode_values
+from .._operations.pytrees.flatten import unflatten
+from .._operations.pytrees.send import flatten_checked
+from .._operations.relay import relay_gather
+from .._utils.compiler import disable_compile
+from .._utils.precision import cat
+from .._utils.reporting import rank_error
+from .._utils.values import format_arguments
+from ..topology._group import whole_group
 from .columns import NAME, Column, Columns, Form, SampleError, merge_forms, rebuild
-from .ids import ID_PER_ROW, Selection, Vector, read_ids, select_rows
-from .indices import PASS_IDS, describe_dataset, find_indices
-from .records import pack, unpack
-from .repeats import match_rows
+from .deduplicate import ID_PER_ROW, Selection, Vector, read_ids, select_rows
+from .loader_indices import PASS_IDS, describe_dataset, find_indices
+from .packing import pack, unpack
+from .row_equality import match_rows
 from .sampler import ReplicatedSampler
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
 
-    from ..._operations.pytrees.discovery import IncomingTree
-    from ...exchange import Exchange
+    from .._operations.pytrees.discovery import IncomingTree
+    from ..exchange import Exchange
 
 
 class _SampleManifest(NamedTuple):

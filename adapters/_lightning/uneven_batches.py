@@ -11,18 +11,18 @@ import math
 import warnings
 from typing import TYPE_CHECKING, Any
 
-from collectives._training.agreement import max_integers
-from collectives._training.data.even_steps import pads_with_none
+from collectives._data.even_steps import pads_with_none
+from collectives._training.coordination import max_integers
 from collectives._utils.reporting import rank_error
 
-from .state import flatten_loaders, is_plain_loader
+from .trainer_state import flatten_loaders, is_plain_loader
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from collectives import Exchange
 
-    from .hints import Trainer
+    from .type_hints import Trainer
 
 _UNKNOWN = 0  # This stands for the length of a loader without len().
 _REMEDY = "return even_steps(loader, self.exchange) from train_dataloader()"

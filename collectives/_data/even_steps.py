@@ -15,18 +15,18 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NoReturn, TypeVar, overlo
 import numpy as np
 from torch.utils.data import DataLoader, IterableDataset
 
-from ..._engine.endpoint import Endpoint
-from ..._operations.pytrees.metadata import Subject, all_reduce_max
-from ..._utils.classes import is_instance
-from ..._utils.compiler import disable_compile
-from ..._utils.reporting import rank_error
-from ..._utils.torch_internals import mark_epoch_finished, resumes_finished_epoch
-from ..._utils.values import format_arguments
-from ...errors import ArgumentError, ExchangeError
-from ...topology._group import whole_group
+from .._engine.endpoint import Endpoint
+from .._operations.host_values import Subject, all_reduce_max
+from .._utils.compiler import disable_compile
+from .._utils.duck_typing import is_instance
+from .._utils.reporting import rank_error
+from .._utils.torch_internals import mark_epoch_finished, resumes_finished_epoch
+from .._utils.values import format_arguments
+from ..errors import ArgumentError, ExchangeError
+from ..topology._group import whole_group
 
 if TYPE_CHECKING:
-    from ...exchange import Exchange
+    from ..exchange import Exchange
 
 T = TypeVar("T")
 When = Literal["first", "last"]

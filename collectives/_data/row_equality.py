@@ -12,7 +12,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from ..._utils.precision import upcast
+from .._utils.precision import upcast
 from .columns import Column
 
 _TOLERANCES = {

@@ -16,25 +16,25 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 import torch
 
-from ..._engine import request
-from ..._engine.call import prepare_call
-from ..._protocol.dissemination import dissemination
-from ..._protocol.plan import Plan, Spec, Transfer, spec_of
-from ..._utils.compiler import runs_on_host
-from ..._utils.memory import total_memory
-from ..._utils.reporting import rank_error
-from ..._utils.torch_internals import disable_transforms
-from ..._utils.values import Arguments, format_call
-from ...errors import ExchangeError
+from .._engine import request
+from .._engine.call import prepare_call
+from .._protocol.dissemination import dissemination
+from .._protocol.plan import Plan, Spec, Transfer, spec_of
+from .._utils.compiler import runs_on_host
+from .._utils.memory import total_memory
+from .._utils.reporting import rank_error
+from .._utils.torch_internals import disable_transforms
+from .._utils.values import Arguments, format_call
+from ..errors import ExchangeError
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from numpy.typing import NDArray
 
-    from ..._engine.base import ExchangeBase
-    from ...errors import CollectivesError
-    from ...topology._group import Group
+    from .._engine.base import ExchangeBase
+    from ..errors import CollectivesError
+    from ..topology._group import Group
 
 MAX_MESSAGE_BYTES = 16 << 20  # The limit for the description and the values of one pytree.
 _CPU = torch.device("cpu")

@@ -8,16 +8,16 @@ from typing import TYPE_CHECKING, TypeVar
 import torch.distributed as dist
 from torch.utils.data import Dataset, DistributedSampler
 
-from ..._protocol.plan import find_axis
-from ..._utils.call_site import find_call_site
-from ..._utils.reporting import rank_error
-from ...topology._group import group_along
-from ...topology.mesh import index_of_axis
+from .._protocol.plan import find_axis
+from .._utils.call_site import find_call_site
+from .._utils.reporting import rank_error
+from ..topology._group import group_along
+from ..topology.mesh import index_of_axis
 
 if TYPE_CHECKING:
-    from ..._protocol.plan import Axis
-    from ...exchange import Exchange
-    from ...topology._group import Group
+    from .._protocol.plan import Axis
+    from ..exchange import Exchange
+    from ..topology._group import Group
 
 T = TypeVar("T")
 

@@ -13,20 +13,20 @@ from torch import Tensor, nn
 from torch.autograd.graph import get_gradient_edge
 from torch.utils.hooks import unserializable_hook
 
-from ..._operations.pytrees.metadata import Subject, all_reduce_max
-from ..._protocol.messages import differentiable
-from ..._utils.precision import widest_float
-from ..._utils.torch_internals import SCALER_UNSCALE_METHOD, preserve_version_counter
-from ..._utils.values import format_arguments
-from ..overrides import override, restore
+from .._operations.host_values import Subject, all_reduce_max
+from .._protocol.messages import differentiable
+from .._utils.overrides import override, restore
+from .._utils.precision import widest_float
+from .._utils.torch_internals import SCALER_UNSCALE_METHOD, preserve_version_counter
+from .._utils.values import format_arguments
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
     from torch.utils.hooks import RemovableHandle
 
-    from ...exchange import Exchange
-    from ...topology._group import Group
+    from ..exchange import Exchange
+    from ..topology._group import Group
 
     AccumulationHook = Callable[[Tensor | None], Tensor | None]
 

@@ -5,20 +5,20 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from collectives._training.parts.checkpoint import write_file
-from collectives._training.parts.gradients import share_overflows
-from collectives._training.parts.state import find_parts
+from collectives._rank_local.checkpoint_file import write_file
+from collectives._rank_local.gradients import share_overflows
+from collectives._rank_local.state import find_parts
 from collectives.errors import ContextError
 
-from .state import is_plain_ddp
+from .trainer_state import is_plain_ddp
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from collectives import Exchange
-    from collectives._training.parts.state import PartsState
+    from collectives._rank_local.state import PartsState
 
-    from .hints import LightningModule, Trainer
+    from .type_hints import LightningModule, Trainer
 
 _Strategy: Any = object  # This stands for the class that a mixin is combined with.
 

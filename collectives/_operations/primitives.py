@@ -31,7 +31,7 @@ from .._utils.torch_internals import transforms_active
 if TYPE_CHECKING:
     from .._engine.endpoint import Endpoint
     from ..topology._group import Group
-    from .pytrees.metadata import Subject
+    from .host_values import Subject
 
 T = TypeVar("T")
 Later = Callable[[], T]

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Union, cast
 import torch
 from torch import distributed as dist
 
-from .._utils.classes import is_instance
+from .._utils.duck_typing import is_instance
 from .._utils.reporting import RankAndSize, at_rank, rank_error
 from ..errors import ArgumentError, ContextError
 from .context import Context, SimulatedContext

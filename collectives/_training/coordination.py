@@ -15,7 +15,7 @@ import numpy as np
 from torch import distributed as dist
 
 from .._network.rendezvous import group_store
-from .._operations.pytrees.metadata import (
+from .._operations.host_values import (
     MAX_MESSAGE_BYTES,
     Subject,
     all_reduce_max,
@@ -23,7 +23,7 @@ from .._operations.pytrees.metadata import (
     gather_sizes,
 )
 from .._protocol.records import add_to_counter, parse
-from .._runtime.bind import default_group
+from .._runtime.process_group import default_group
 from .._utils.reporting import at_rank
 from ..errors import ContextError, ExchangeError, ExchangeTimeout, MalformedRecord
 from ..exchange import Adapter, Exchange, GroupAdapter

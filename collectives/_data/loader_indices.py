@@ -23,7 +23,7 @@ from torch.utils.data import (
     Subset,
 )
 
-from ...exchange import Adapter
+from ..exchange import Adapter
 from .columns import SampleError
 from .even_steps import loader_length
 

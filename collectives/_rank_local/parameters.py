@@ -9,19 +9,19 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
-from ..._utils.reporting import at_rank
-from ...errors import ArgumentError, ContextError
-from ...exchange import Exchange
-from .checkpoint import read_file, write_file
+from .._utils.reporting import at_rank
+from ..errors import ArgumentError, ContextError
+from ..exchange import Exchange
+from .checkpoint_file import read_file, write_file
 from .gradients import share_overflows
-from .saving import read_own_checkpoint, write_checkpoint
+from .save_load import read_own_checkpoint, write_checkpoint
 from .selection import Selection
 from .state import PartsState
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
-    from .checkpoint import Checkpoint, Path
+    from .checkpoint_file import Checkpoint, Path
 
 
 def rank_local(

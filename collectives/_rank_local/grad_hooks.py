@@ -13,15 +13,15 @@ import torch
 from torch import Tensor, nn
 from torch.utils.weak import WeakIdKeyDictionary
 
-from ..._utils.graph import protect
-from ..._utils.reporting import RankAndSize, at_rank, rank_error
-from ..._utils.torch_internals import after_backward, backward_pass_id, running_node
-from ...errors import ContextError
-from ..agreement import gather_integers, is_equal_everywhere
-from ..ddp import abbreviate, needs_ddp, shared_parameters, shared_tensors
-from ..initial_values import buffer_checksums, find_differing, tensor_checksums
+from .._training.coordination import gather_integers, is_equal_everywhere
+from .._training.ddp import abbreviate, needs_ddp, shared_parameters, shared_tensors
+from .._training.initial_values import buffer_checksums, find_differing, tensor_checksums
+from .._utils.autograd_graph import protect
+from .._utils.reporting import RankAndSize, at_rank, rank_error
+from .._utils.torch_internals import after_backward, backward_pass_id, running_node
+from ..errors import ContextError
 from . import gradients
-from .first_batch import compare_batches
+from .batch_checks import compare_batches
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -29,9 +29,9 @@ if TYPE_CHECKING:
     from torch.nn.parallel import DistributedDataParallel
     from torch.utils.hooks import RemovableHandle
 
-    from ..._engine.communicator import Communicator
-    from ..._utils.reporting import Ranked
-    from ...exchange import Exchange
+    from .._engine.communicator import Communicator
+    from .._utils.reporting import Ranked
+    from ..exchange import Exchange
     from .selection import Place, Selection
 
 _DRIFT_CHECK_STEP = 10  # The shared parameters are compared once early, and at every checkpoint.

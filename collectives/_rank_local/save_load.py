@@ -12,18 +12,18 @@ from typing import TYPE_CHECKING, Any
 from torch import nn
 from torch.optim import Optimizer
 
-from ..._utils.reporting import rank_error
-from ...errors import CheckpointError
-from ..agreement import gather_integers, meet_despite_failure, run_on_all_ranks
-from .checkpoint import agree_on_path, gather_whole, select_own
-from .entries import WHOLE_MODEL, Catalog
+from .._training.coordination import gather_integers, meet_despite_failure, run_on_all_ranks
+from .._utils.reporting import rank_error
+from ..errors import CheckpointError
+from .checkpoint_file import agree_on_path, gather_whole, select_own
+from .resharding import WHOLE_MODEL, Catalog
 from .state import find_parts
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
-    from .checkpoint import Checkpoint, Path, Scopes
-    from .entries import Scope
+    from .checkpoint_file import Checkpoint, Path, Scopes
+    from .resharding import Scope
     from .state import PartsState
 
 

@@ -11,17 +11,17 @@ from typing import TYPE_CHECKING
 import numpy as np
 from torch import Tensor
 
-from ..._operations.pytrees.metadata import Subject, gather_sizes
-from ..._protocol.plan import find_group
-from ..._utils.reporting import rank_error
-from ..._utils.values import checksum, leaves
-from ...errors import ExchangeMismatch
-from ...topology._group import whole_group
-from ..agreement import gather_integers
-from ..initial_values import has_dense_values
+from .._operations.host_values import Subject, gather_sizes
+from .._protocol.plan import find_group
+from .._training.coordination import gather_integers
+from .._training.initial_values import has_dense_values
+from .._utils.reporting import rank_error
+from .._utils.values import checksum, leaves
+from ..errors import ExchangeMismatch
+from ..topology._group import whole_group
 
 if TYPE_CHECKING:
-    from ...exchange import Exchange
+    from ..exchange import Exchange
     from .selection import Place, Selection
 
 
