@@ -81,7 +81,7 @@ def run_part(part: str) -> str:
     """Run a part, and print and return its Markdown."""
     print(f"Running {part} ...", flush=True)
     start = time.monotonic()
-    module = import_module(f"benchmarks.{part}")
+    module = import_module(f"benchmarks.suites.{part}")
     text: str = module.report().strip()
     seconds = time.monotonic() - start
     print(f"\n{text}\n\nFinished {part} after {seconds:.0f} s.\n", flush=True)

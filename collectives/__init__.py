@@ -41,7 +41,8 @@ Where to go next:
 
 A name with a leading underscore is private. To change the library, start with the docstrings of
 ``_operations`` (what is sent to whom), ``_engine`` (one exchange), ``_network`` (transports,
-timeouts and failures) and ``adapters._lightning`` (the Trainer). ``docs/inside.md`` has the layers.
+timeouts and failures) and ``adapters._lightning`` (the Trainer). ``docs/architecture.md`` describes
+the layers.
 """
 
 import torch

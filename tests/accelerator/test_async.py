@@ -14,7 +14,7 @@ from torch.testing import assert_close
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Mesh, Ring, functional
 from collectives.errors import ExchangeMismatch
-from tests.support import accelerator, asynchronous, crossings, cuda_emulator
+from tests.support import accelerator, async_placements, asynchronous, cuda_emulator
 from tests.support.asynchronous import NAMES, call, finish, join, make_cases, sample
 
 
@@ -158,8 +158,8 @@ def test_async_op_must_be_the_same_in_a_collective(rank: int) -> None:
 @pytest.mark.slow
 @accelerator.ranks(2, timeout=280)
 def test_start_and_wait_on_either_side() -> None:
-    for place in crossings.PLACES:
-        crossings.check(place)
+    for place in async_placements.PLACES:
+        async_placements.check(place)
 
 
 @pytest.mark.sample(1)
@@ -167,7 +167,7 @@ def test_start_and_wait_on_either_side() -> None:
 @pytest.mark.parametrize("side", ["start", "wait"])
 @accelerator.ranks(2, timeout=120)
 def test_start_and_wait_on_two_streams(side: str, order: int) -> None:
-    crossings.check_streams(side, order)
+    async_placements.check_streams(side, order)
 
 
 @pytest.mark.slow
@@ -178,7 +178,7 @@ def test_backward_frees_no_temporary_that_another_stream_reads(rank: int) -> Non
     def reuse_memory(_: object) -> None:
         _ = [torch.ones(n, device=device) for n in (2**15, 2**16) * 4]
 
-    def gradient(start: crossings.Start, stream: Any) -> Any:
+    def gradient(start: async_placements.Start, stream: Any) -> Any:
         unrelated = torch.ones(2, device=device, requires_grad=True).sum()
         unrelated.register_hook(reuse_memory)  # This runs on the main stream, after the exchange.
         with torch.cuda.stream(stream):
@@ -188,8 +188,8 @@ def test_backward_frees_no_temporary_that_another_stream_reads(rank: int) -> Non
         torch.cuda.synchronize()
         return x.grad
 
-    for name, options in crossings.OPERATIONS:
-        expected = gradient(partial(crossings.with_torch, name, **options), None)
+    for name, options in async_placements.OPERATIONS:
+        expected = gradient(partial(async_placements.with_torch, name, **options), None)
         start = partial(call, functional, name, 2, async_op=True, **options)
         for _ in range(3):
             assert_close(gradient(start, side), expected, msg=str(start))

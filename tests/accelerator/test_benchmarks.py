@@ -22,8 +22,8 @@ class Limit(NamedTuple):
 
 
 # The highest counts that any rank may reach, on every supported version of torch. The names are
-# those of benchmarks/host_jobs.py. When a change lowers a count, lower its limit too, and run
-# `make bench ARGS=host`.
+# those of benchmarks/suites/host_jobs.py. When a change lowers a count, lower its limit too, and
+# run `make bench ARGS=host`.
 LIMITS = {
     "exchange": Limit(kernels=0, nccl_calls=1),
     "exchange_backward": Limit(kernels=1, nccl_calls=2),
@@ -46,7 +46,7 @@ FAST_JOBS = [job for job in LIMITS if job not in SLOW_JOBS]
 
 def find_excesses(jobs: Sequence[str]) -> list[str]:
     """Run the jobs in one launch, and describe each count that is above its limit."""
-    output = run_command(f"python -m benchmarks.host {' '.join(jobs)}")
+    output = run_command(f"python -m benchmarks.suites.host {' '.join(jobs)}")
     counts = json.loads(output)
     excesses = []
     for job in jobs:
@@ -74,7 +74,7 @@ def test_large_jobs_stay_within_their_limits(job: str) -> None:
 @pytest.mark.usefixtures("job_directory")
 def test_footprints_of_torchs_own_calls() -> None:
     """These follow from the sizes of the tensors, so they check how the table is measured."""
-    output = run_command("python -m benchmarks.host --by-hand reduce_scatter shift")
+    output = run_command("python -m benchmarks.suites.host --by-hand reduce_scatter shift")
     fields = ("peak_memory", "bytes_moved", "peers", "nccl_memory")
     found = {job: [row[field] for field in fields] for job, row in json.loads(output).items()}
     whole = 256 * 2**10  # The input of each of the eight ranks.
@@ -88,15 +88,15 @@ def test_footprints_of_torchs_own_calls() -> None:
 @pytest.mark.slow
 @pytest.mark.usefixtures("job_directory")
 def test_new_sizes_in_each_step_take_at_most_twice_the_python_calls() -> None:
-    rows = json.loads(run_command("python -m benchmarks.host all_to_all all_to_all_uneven"))
+    rows = json.loads(run_command("python -m benchmarks.suites.host all_to_all all_to_all_uneven"))
     assert rows["all_to_all_uneven"]["python_calls"] <= 2 * rows["all_to_all"]["python_calls"]
 
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("job_directory")
 def test_ring_attention_takes_at_most_three_times_the_python_calls_by_hand() -> None:
-    ours = json.loads(run_command("python -m benchmarks.host ring"))
-    by_hand = json.loads(run_command("python -m benchmarks.host --by-hand ring"))
+    ours = json.loads(run_command("python -m benchmarks.suites.host ring"))
+    by_hand = json.loads(run_command("python -m benchmarks.suites.host --by-hand ring"))
     assert ours["ring"]["python_calls"] <= 3 * by_hand["ring"]["python_calls"]
 
 

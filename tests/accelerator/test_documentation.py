@@ -16,7 +16,7 @@ import torch
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring
 from collectives.nn import global_mean
-from tests.support import accelerator, own_loss
+from tests.support import accelerator, custom_loss
 from tests.support.docs import (
     FILE_NAME,
     ROOT,
@@ -77,10 +77,10 @@ def test_script_without_its_cpu_argument(code: str, tmp_path: Path) -> None:
 
 @accelerator.ranks(3)
 def test_own_loss_on_a_group_that_has_only_nccl(rank: int) -> None:
-    for recipe in own_loss.RECIPES:
-        own_loss.check_recipe(RawDDPAdapter(), recipe, [4, 0, 3], accelerator.device())
+    for recipe in custom_loss.RECIPES:
+        custom_loss.check_recipe(RawDDPAdapter(), recipe, [4, 0, 3], accelerator.device())
     x = torch.ones(rank, rank + 1, device=accelerator.device())
-    guide = own_loss.load_guide()
+    guide = custom_loss.load_guide()
     ring = Exchange(Ring, RawDDPAdapter())
     with accelerator.host_syncs() as syncs:
         guide.gather_batch(guide.pad_tokens(x, ring), ring)

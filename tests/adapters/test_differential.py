@@ -37,7 +37,7 @@ from torch.utils.data import (
 from adapters.fabric import FabricAdapter
 from adapters.lightning import LightningAdapter
 from collectives import Exchange, Ring, even_steps
-from tests.support.lightnings import GroupEnvironment
+from tests.support.lightning_runners import GroupEnvironment
 from tests.support.recipe import full_weights
 from tests.support.releases import (
     HAS_MODEL_PARALLEL,

@@ -17,7 +17,7 @@ from adapters.fabric import FabricAdapter
 from adapters.lightning import LightningAdapter
 from collectives import Exchange, Ring
 from tests.support.docs import ROOT
-from tests.support.lightnings import make_runtime
+from tests.support.lightning_runners import make_runtime
 
 
 def read_ports(page: str) -> list[tuple[str, str]]:

@@ -13,7 +13,7 @@ from lightning.pytorch.loggers import CSVLogger
 from torch import Tensor
 
 from tests.support.docs import script
-from tests.support.lightnings import make_runtime
+from tests.support.lightning_runners import make_runtime
 
 throughput = pytest.importorskip("lightning.fabric.utilities.throughput")  # It is new in 2.2.
 

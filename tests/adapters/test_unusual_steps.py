@@ -25,8 +25,8 @@ from collectives._network import status_probe
 from collectives._training import ddp
 from tests.support import accelerator
 from tests.support.docs import ROOT, blocks
-from tests.support.lightnings import make_runtime
-from tests.support.parts import assert_same, batches, linear, loader
+from tests.support.lightning_runners import make_runtime
+from tests.support.rank_local_jobs import assert_same, batches, linear, loader
 
 pytestmark = pytest.mark.filterwarnings("ignore:::lightning")
 

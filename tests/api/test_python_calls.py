@@ -1,7 +1,7 @@
 """Bounds the Python calls of a steady-state step, because a small call costs what they cost.
 
 Each bound is a few calls above today's count. If a change needs more, look at its ledger with
-``python -m benchmarks.bytecodes``, and raise the bound only for work that every run must do.
+``python -m benchmarks.suites.bytecodes``, and raise the bound only for work that every run must do.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring
 from collectives.nn import gradient_cache
 from tests.support import docs
-from tests.support.lightnings import make_runtime
+from tests.support.lightning_runners import make_runtime
 
 LIBRARY = (str(docs.ROOT / "adapters"), str(docs.ROOT / "collectives"))
 # The calls of a transport depend on when the peer arrives.

@@ -1,4 +1,4 @@
-"""The end of a job in real scripts. ``tests/faults/endings.py`` has the full table, on forks."""
+"""The end of a job in real scripts. ``faults/exit_scenarios.py`` has the full table, on forks."""
 
 from __future__ import annotations
 

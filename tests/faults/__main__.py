@@ -10,7 +10,7 @@ import time
 
 from tests.support import cuda_emulator, thresholds
 
-from .endings import ENDINGS
+from .exit_scenarios import ENDINGS
 from .harness import ACCELERATOR, CPU_TRANSPORTS, Fault, run_faults
 from .table import FAULTS
 

@@ -26,7 +26,7 @@ from examples.embeddings import (
     flat_gradient,
 )
 from tests.support import accelerator
-from tests.support.lightnings import GroupEnvironment
+from tests.support.lightning_runners import GroupEnvironment
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")  # Lightning's configuration hints.
 

@@ -24,7 +24,7 @@ from adapters.lightning import LightningAdapter
 from collectives import Exchange, Ring, compat
 from tests.support import accelerator, cuda_emulator
 from tests.support.cells import runtimes
-from tests.support.lightnings import RecipeModule
+from tests.support.lightning_runners import RecipeModule
 from tests.support.recipe import Recipe, assert_weights_close, reference
 from tests.support.runtimes import train
 

@@ -34,7 +34,7 @@ from tests.support import diffusion
 from tests.support.convnets import relative_error
 from tests.support.diffusion import LATENT_CHANNELS, TEXT_TOKENS, prompt
 from tests.support.docs import blocks
-from tests.support.lightnings import make_runtime
+from tests.support.lightning_runners import make_runtime
 from tests.support.third_party import Job, check_job, record_gathers, run
 
 pytestmark = [

@@ -345,7 +345,7 @@ def test_training_on_two_hosts(runtime: str, cluster: Cluster, tmp_path: Path) -
 @pytest.mark.matrix
 @pytest.mark.cell("rank_local on two hosts (emulated)", "lightning")
 def test_experts_on_two_hosts(cluster: Cluster, tmp_path: Path) -> None:
-    run_on_both_hosts(cluster, "-m", "tests.support.parts_script", str(tmp_path))
+    run_on_both_hosts(cluster, "-m", "tests.support.rank_local_script", str(tmp_path))
     assert (tmp_path / "MeshExperts.ckpt").is_file()  # The script has resumed from it.
 
 

@@ -32,7 +32,7 @@ from collectives.parallel import (
 from collectives.testing import simulate
 from tests.support import accelerator
 from tests.support.convnets import UNet, flat_gradients, relative_error
-from tests.support.lightnings import GroupEnvironment
+from tests.support.lightning_runners import GroupEnvironment
 from tests.support.sharded import Function, gather_debug_mode, noise
 
 # The numbers of rows, and of columns, of the ranks along each axis.

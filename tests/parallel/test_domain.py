@@ -30,7 +30,7 @@ from collectives.parallel import domain_parallel, full_tensor, shard, to_local
 from collectives.testing import simulate
 from tests.support import accelerator
 from tests.support.convnets import ResNet, UNet, check_model, flat_gradients, relative_error
-from tests.support.lightnings import GroupEnvironment
+from tests.support.lightning_runners import GroupEnvironment
 from tests.support.sharded import MESHES
 
 EXAMPLE = torch.randn(2, 3, 16, 16, generator=torch.Generator().manual_seed(0))

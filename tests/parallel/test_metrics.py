@@ -31,7 +31,7 @@ from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Mesh, Ring, distributed_sampler
 from collectives.errors import ArgumentError
 from collectives.parallel import domain_parallel, metric_sync_fn, shard, to_local
-from tests.support.lightnings import GroupEnvironment
+from tests.support.lightning_runners import GroupEnvironment
 from tests.support.sharded import noise
 
 SCORES = noise(4, 6).sigmoid()

@@ -1,6 +1,6 @@
 """A table of every operation with its single-process reference.
 
-``test_laws.py`` tests each row. To test a new operation, add a row here.
+``test_invariants.py`` tests each row. To test a new operation, add a row here.
 """
 
 from __future__ import annotations

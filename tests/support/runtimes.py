@@ -1,6 +1,6 @@
 """Runs a training recipe under any runtime.
 
-The Lightning runtimes are in ``lightnings.py`` and are imported lazily, because that takes seconds.
+``lightning_runners.py`` is imported lazily, because importing Lightning takes seconds.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ def train(runtime: str, recipe: Recipe, **overrides: Any) -> Weights:
         recipe: The training configuration.
         **overrides: Trainer or Fabric options. "raw" supports ``strategy`` and ``devices``.
     """
-    module = ".lightnings" if runtime in ("lightning", "fabric") else ".runtimes"
+    module = ".lightning_runners" if runtime in ("lightning", "fabric") else ".runtimes"
     under = getattr(importlib.import_module(module, __package__), f"under_{runtime}")
     weights: Weights = under(recipe, **overrides)
     return weights

@@ -16,7 +16,7 @@ from collectives import (
 )
 from collectives.errors import ArgumentError
 from collectives.testing import simulate
-from tests.support.lightnings import GroupRanks
+from tests.support.lightning_runners import GroupRanks
 
 
 class Pair(NamedTuple):

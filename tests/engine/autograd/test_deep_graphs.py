@@ -33,7 +33,7 @@ from collectives.nn import gradient_cache
 from collectives.parallel import full_tensor, local_map, shard
 from collectives.testing import simulate
 from tests.support import accelerator
-from tests.support.lightnings import make_runtime
+from tests.support.lightning_runners import make_runtime
 
 DEPTH = 100_000
 WINDOWS_DEPTH = 12_000  # This is enough to overflow a stack of 1 MiB.

@@ -30,7 +30,7 @@ from collectives._runtime.store import single_process_store
 from collectives._utils import torch_internals
 from collectives.errors import ExchangeMismatch, MalformedRecord, PeerLost
 from tests.support import accelerator
-from tests.support.lightnings import GroupEnvironment
+from tests.support.lightning_runners import GroupEnvironment
 from tests.support.releases import needs_model_parallel
 
 

@@ -39,7 +39,7 @@ from tests.support.language_models import (
     small_config,
     small_model,
 )
-from tests.support.lightnings import GroupEnvironment
+from tests.support.lightning_runners import GroupEnvironment
 from tests.support.sharded import gather_debug_mode
 
 pytestmark = pytest.mark.filterwarnings(

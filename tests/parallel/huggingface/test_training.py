@@ -37,7 +37,7 @@ from tests.support.language_models import (
     small_model,
     with_images,
 )
-from tests.support.lightnings import GroupEnvironment
+from tests.support.lightning_runners import GroupEnvironment
 
 pytestmark = pytest.mark.filterwarnings(
     "ignore::lightning.fabric.utilities.warnings.PossibleUserWarning"

@@ -12,7 +12,7 @@ from tqdm import tqdm  # type: ignore[import-untyped]
 from tests.support import thresholds
 
 from .generate import programs
-from .judge import check_simulated
+from .oracle import check_simulated
 from .program import Limit, Program
 from .search import search
 

@@ -1,0 +1,1 @@
+"""The plain ``torch.distributed`` code that the benchmarks compare against."""

@@ -1,0 +1,187 @@
+"""Counts the bytecodes that the library runs in one step, which a busy machine does not change.
+
+A small call has no hot spot, so its time follows this count. The following command prints each
+Python call of a job with its bytecodes, to show where they are spent::
+
+    python -m benchmarks.suites.bytecodes exchange
+"""
+
+from __future__ import annotations
+
+import argparse
+import gc
+import itertools
+import logging
+import os
+import platform
+import sys
+import warnings
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from types import FrameType
+from typing import Any
+
+import lightning
+import torch
+import torch.distributed as dist
+from lightning.pytorch.callbacks import LambdaCallback
+from torch.utils.data import DataLoader, TensorDataset
+
+from adapters.raw_ddp import RawDDPAdapter
+from collectives import Exchange, Ring, functional
+
+from ..harness import format_table, run_ranks
+from .step import BATCH_SIZE, ExchangeModel
+
+ROOT = Path(__file__).parents[2]
+LIBRARY = (str(ROOT / "collectives"), str(ROOT / "adapters"))
+WARM_UP_STEPS = 15  # Some safeguards run only in the first steps.
+
+
+@dataclass
+class Entry:
+    """One call of a Python function, and the bytecodes that the function has run itself."""
+
+    depth: int
+    file: str
+    function: str
+    bytecodes: int = 0
+
+
+class Ledger:
+    """Records the functions of the library, and all that they call.
+
+    The ledger leaves out the loop that polls for an envelope, whose number of iterations depends on
+    when the peer arrives.
+    """
+
+    def __init__(self) -> None:
+        self.entries: list[Entry] = []
+        self._running: list[Entry] = []
+
+    def start(self) -> None:
+        """Begin to record this thread."""
+        gc.disable()  # A collection would run the finalizers of earlier steps.
+        sys._getframe().f_trace_opcodes = True  # Python 3.12 needs this before settrace.
+        sys.settrace(self._on_call)
+
+    def stop(self) -> None:
+        """End the recording."""
+        sys.settrace(None)
+        gc.enable()
+
+    def _on_call(self, frame: FrameType, _event: str, _argument: object) -> Any:
+        code = frame.f_code
+        is_ours = self._running or code.co_filename.startswith(LIBRARY)
+        is_polling = self._running and self._running[-1].function == "receive_envelope"
+        if not is_ours or is_polling:
+            return None
+        entry = Entry(len(self._running), code.co_filename, code.co_name)
+        self.entries.append(entry)
+        self._running.append(entry)
+        frame.f_trace_opcodes = True
+        return self._on_event
+
+    def _on_event(self, _frame: FrameType, event: str, _argument: object) -> Any:
+        if event == "opcode":
+            self._running[-1].bytecodes += 1
+        elif event == "return":
+            self._running.pop()
+        return self._on_event
+
+
+def record(step: Callable[[], object]) -> list[Entry]:
+    """Return the ledger of a step in the steady state."""
+    for _ in range(WARM_UP_STEPS):
+        step()
+    ledger = Ledger()
+    ledger.start()
+    step()
+    ledger.stop()
+    return ledger.entries
+
+
+def exchange_job(*, new_shapes: bool = False) -> list[Entry]:
+    """Record an exchange with both neighbors, the join and the backward pass."""
+    ring = Exchange(Ring, RawDDPAdapter())
+    lengths = itertools.count(128 - WARM_UP_STEPS) if new_shapes else itertools.repeat(128)
+
+    def step() -> None:
+        y = torch.ones(next(lengths), requires_grad=True) * 2
+        from_left, from_right = ring.exchange(to_left=y, to_right=y)
+        ring.join((from_left * from_right).sum()).backward()
+
+    return record(step)
+
+
+def collective_job(collective: Callable[[torch.Tensor], torch.Tensor]) -> list[Entry]:
+    """Record both passes of a function of ``functional``."""
+    x = torch.ones(128, requires_grad=True)
+    return record(lambda: collective(x * 2).sum().backward())
+
+
+def trainer_job() -> list[Entry]:
+    """Record one batch of the tiny model under a Trainer with DDP."""
+    warnings.simplefilter("ignore")
+    logging.disable(logging.INFO)
+    os.environ["LOCAL_RANK"] = str(dist.get_rank())  # This tells Lightning not to launch.
+    ledger = Ledger()
+
+    def on_batch_start(*arguments: object) -> None:
+        batch_idx = arguments[-1]
+        if batch_idx == WARM_UP_STEPS:
+            ledger.start()
+        elif batch_idx == WARM_UP_STEPS + 1:
+            ledger.stop()
+
+    dataset = TensorDataset(torch.rand((WARM_UP_STEPS + 3) * BATCH_SIZE * dist.get_world_size(), 8))
+    callback = LambdaCallback(on_train_batch_start=on_batch_start)
+    trainer = lightning.Trainer(
+        accelerator="cpu", devices=2, max_epochs=1, barebones=True, callbacks=[callback]
+    )
+    trainer.fit(ExchangeModel(width=4), DataLoader(dataset, batch_size=BATCH_SIZE))
+    return ledger.entries
+
+
+JOBS: dict[str, tuple[str, Callable[[], list[Entry]]]] = {
+    "exchange": ("`exchange`, `join` and backward", exchange_job),
+    "new_shape": ("the same, with a new shape", lambda: exchange_job(new_shapes=True)),
+    "all_reduce": ("`functional.all_reduce`", lambda: collective_job(functional.all_reduce)),
+    "all_gather": ("`functional.all_gather`", lambda: collective_job(functional.all_gather)),
+    "trainer": ("a Trainer step with one `exchange`", trainer_job),
+}
+
+
+def record_on_rank(names: list[str]) -> list[list[Entry]]:
+    """Run some jobs on this rank, and return their ledgers."""
+    return [JOBS[name][1]() for name in names]
+
+
+def report() -> str:
+    """Run all jobs, and return their table."""
+    ledgers, _ = run_ranks(2, record_on_rank, list(JOBS))
+    rows = []
+    for (title, _), entries in zip(JOBS.values(), ledgers, strict=True):
+        bytecodes = sum(entry.bytecodes for entry in entries)
+        files = {entry.file for entry in entries if entry.file.startswith(LIBRARY)}
+        rows.append([title, f"{bytecodes:,}", f"{len(entries):,}", str(len(files))])
+    table = format_table(["both passes", "bytecodes", "Python calls", "files of ours"], rows)
+    versions = f"Python {platform.python_version()} and torch {torch.__version__}"
+    return f"{table}\n\nCounted with {versions}."
+
+
+def main() -> None:
+    """Print the ledger of the job that is named on the command line."""
+    parser = argparse.ArgumentParser(
+        prog="python -m benchmarks.suites.bytecodes", description=__doc__
+    )
+    parser.add_argument("job", choices=list(JOBS))
+    (entries,), _ = run_ranks(2, record_on_rank, [parser.parse_args().job])
+    for entry in entries:
+        print(f"{entry.bytecodes:5}  {' ' * entry.depth}{entry.function} ({Path(entry.file).name})")
+    print(f"{sum(entry.bytecodes for entry in entries):5}  in total")
+
+
+if __name__ == "__main__":
+    main()

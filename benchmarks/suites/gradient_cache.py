@@ -1,0 +1,84 @@
+"""Times a contrastive step with ``gradient_cache`` against a plain loop with two passes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+import torch
+from torch import Tensor, nn
+from torch.nn.functional import cross_entropy, normalize
+from torch.utils.checkpoint import checkpoint
+
+from adapters.raw_ddp import RawDDPAdapter
+from collectives import Exchange, Ring
+from collectives.nn import gradient_cache
+
+from ..harness import Times, run_ranks
+from ..timing import race
+from .exchange import BASELINE, REPEAT, format_results
+
+PAIRS = 32
+CHUNK_SIZE = 8
+WIDTH = 128
+TOKENS = (16, 64)
+
+Encoder = Callable[[Tensor], Tensor]
+
+
+def info_nce(queries: Tensor, documents: Tensor) -> Tensor:
+    """Return the loss that all columns share."""
+    return cross_entropy(10 * queries @ documents.T, torch.arange(PAIRS))
+
+
+def in_chunks(encoder: Encoder, batch: Tensor) -> Tensor:
+    """Encode one chunk at a time."""
+    return torch.cat([encoder(chunk) for chunk in batch.split(CHUNK_SIZE)])
+
+
+def measure_step(tokens: int) -> Times:
+    """Check that all ways to take a step give the same gradients, and time them."""
+    torch.manual_seed(0)
+    layer = nn.TransformerEncoderLayer(WIDTH, 4, 4 * WIDTH, dropout=0.0, batch_first=True)
+    model = nn.TransformerEncoder(layer, num_layers=4)
+    batches = torch.randn(2, PAIRS, tokens, WIDTH).unbind()
+
+    def embed(chunk: Tensor) -> Tensor:
+        return normalize(model(chunk)[:, 0])
+
+    def two_passes() -> None:
+        model.zero_grad()
+        with torch.no_grad():
+            features = [in_chunks(embed, batch).requires_grad_() for batch in batches]
+        gradients = torch.autograd.grad(info_nce(*features), features)
+        for batch, gradient in zip(batches, gradients, strict=True):
+            parts = gradient.split(CHUNK_SIZE)
+            for chunk, part in zip(batch.split(CHUNK_SIZE), parts, strict=True):
+                embed(chunk).backward(part)
+
+    def step(encoder: Encoder) -> None:
+        model.zero_grad()
+        features = [encoder(batch) for batch in batches]
+        info_nce(*features).backward()
+
+    checkpointed = partial(checkpoint, embed, use_reentrant=False)
+    calls: dict[str, Callable[[], None]] = {
+        BASELINE: two_passes,
+        REPEAT: two_passes,
+        "ours": partial(step, partial(gradient_cache, embed, chunk_size=CHUNK_SIZE)),
+        "`checkpoint` for each chunk": partial(step, partial(in_chunks, checkpointed)),
+    }
+    step(embed)
+    expected = [parameter.grad for parameter in model.parameters()]
+    for call in calls.values():
+        call()
+        torch.testing.assert_close([parameter.grad for parameter in model.parameters()], expected)
+    return race(Exchange(Ring, RawDDPAdapter()), calls)
+
+
+def report() -> str:
+    """Run the steps in one process, and return the table."""
+    results = {}
+    for tokens in TOKENS:
+        results[f"{tokens} tokens of width {WIDTH}"] = run_ranks(1, measure_step, tokens)[0]
+    return format_results(results)

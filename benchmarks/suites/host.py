@@ -1,0 +1,383 @@
+"""Counts what the host does in one step of each operation, beside the same operation by hand.
+
+This runs under the CUDA emulator, with one process for each rank and with real values. Nothing in
+the library is replaced. For the plain collectives, it also counts memory, traffic and connections.
+Only the last table, which has too many ranks for that, uses the simulator and a stand-in for NCCL.
+The following command prints the counts of some jobs as JSON::
+
+    python -m tests.support.cuda_emulator python -m benchmarks.suites.host ring clip all_gather
+"""
+
+from __future__ import annotations
+
+import argparse
+import gc
+import json
+import os
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from importlib import import_module
+from types import FrameType
+from typing import NamedTuple, TypeVar
+from unittest import mock
+
+import torch
+import torch.distributed as dist
+
+from adapters.raw_ddp import RawDDPAdapter
+from collectives import Exchange, Ring
+from collectives.parallel import to_local
+from collectives.testing import SimulatedAdapter, simulate
+from tests.support import cuda_emulator
+from tests.support.simulated_nccl import sent_envelopes, use_simulated_nccl
+
+from ..harness import GPU_VARIABLE, MIB, NotMeasuredError, check_agreement, format_table, launch
+from .host_collectives import COLLECTIVES, INPUT_BYTES, RANKS, SIMULATED_RANKS, simulated_all_to_all
+from .host_jobs import JOBS, Step
+
+T = TypeVar("T")
+
+
+class Counts(NamedTuple):
+    """What one rank does in a steady-state step."""
+
+    python_calls: int
+    kernels: int
+    nccl_calls: int
+    syncs: int
+
+
+class Row(NamedTuple):
+    """The counts of both implementations of a job."""
+
+    ours: Counts
+    by_hand: Counts
+
+
+class Footprint(NamedTuple):
+    """What a collective costs one rank.
+
+    Args:
+        python_calls: The calls of Python functions in a steady-state step.
+        kernels: The kernels of that step, other than NCCL's.
+        peak_memory: The most bytes that the step adds in torch's allocator, including its results.
+        bytes_moved: The bytes that the step sends, as the emulator models them.
+        peers: The ranks that are connected for messages, counted once for each communicator.
+        nccl_memory: The bytes of all connections, as the emulator models them.
+    """
+
+    python_calls: int
+    kernels: int
+    peak_memory: int
+    bytes_moved: int
+    peers: int
+    nccl_memory: int
+
+
+class Footprints(NamedTuple):
+    """The footprints of our collective and of torch's own call."""
+
+    ours: Footprint
+    by_hand: Footprint
+
+
+class SimulatedCounts(NamedTuple):
+    """What the host of a simulated rank does in a step."""
+
+    envelopes: int
+    peers: int
+    python_calls: int
+
+
+Costs = TypeVar("Costs", Counts, Footprint, SimulatedCounts)
+
+
+class CallCounter:
+    """A function for ``sys.setprofile`` that counts the calls of Python functions.
+
+    It leaves out the emulator's kernels and the simulator's transports, which a GPU would not need.
+    It also leaves out the loop that polls for an envelope, whose number of iterations depends on
+    when the peer arrives.
+    """
+
+    def __init__(self) -> None:
+        self.calls = 0
+        self._skipped_frame: FrameType | None = None
+
+    def __call__(self, frame: FrameType, event: str, _argument: object) -> None:
+        """Handle an event of the interpreter."""
+        if self._skipped_frame is not None:
+            if event == "return" and frame is self._skipped_frame:
+                self._skipped_frame = None
+        elif event == "call":
+            is_emulated_kernel = "cuda_emulator" in frame.f_code.co_filename
+            is_simulator = frame.f_code.co_filename.endswith(("_world.py", "simulated_nccl.py"))
+            is_wait = frame.f_code.co_name == "receive_envelope"
+            if is_emulated_kernel or is_simulator or is_wait:
+                self._skipped_frame = frame
+            else:
+                self.calls += 1
+
+
+def count(step: Step) -> Counts:
+    """Run a step, and return what this rank did."""
+    kernels_before = cuda_emulator.count_kernels()
+    nccl_calls_before = cuda_emulator.count_nccl_calls()
+    syncs_before = cuda_emulator.count_host_syncs()
+    counter = CallCounter()
+
+    gc.disable()  # A collection would run the finalizers of earlier steps.
+    sys.setprofile(counter)
+    step()
+    sys.setprofile(None)
+    gc.enable()
+
+    return Counts(
+        python_calls=counter.calls,
+        kernels=cuda_emulator.count_kernels() - kernels_before,
+        nccl_calls=cuda_emulator.count_nccl_calls() - nccl_calls_before,
+        syncs=cuda_emulator.count_host_syncs() - syncs_before,
+    )
+
+
+def warm_up(step: Step) -> list[torch.Tensor]:
+    """Reach the steady state, and return this rank's part of the step's results."""
+    step()  # The first step connects the ranks, and the first two fill caches.
+    return [to_local(result.detach()) for result in step()]
+
+
+def count_job(name: str, exchange: Exchange) -> Row:
+    """Count both implementations of a job on this rank, and check that they agree."""
+    torch.manual_seed(0)
+    steps = JOBS[name].prepare(exchange)
+    our_results = warm_up(steps.ours)
+    our_counts = count(steps.ours)
+    expected = warm_up(steps.by_hand)
+    row = Row(our_counts, count(steps.by_hand))
+    check_agreement(name, our_results, expected)
+    return row
+
+
+def count_on_rank(names: Sequence[str]) -> dict[str, Row]:
+    """Count several jobs on this rank."""
+    # A profiler sees only its own thread, so the backward pass must not move to the device's.
+    torch.autograd.set_multithreading_enabled(False)
+    exchange = Exchange(Ring, RawDDPAdapter())
+    return {name: count_job(name, exchange) for name in names}
+
+
+def select_own_machine(rank: int) -> None:
+    """Give each rank a machine of its own, because an emulated one has only five GPUs."""
+    os.environ[cuda_emulator.MACHINE_VARIABLE] = str(rank)
+
+
+def highest(ranks: Sequence[Costs]) -> Costs:
+    """Return the highest value of each count."""
+    by_count = zip(*ranks, strict=True)
+    return type(ranks[0])(*map(max, by_count))
+
+
+def busiest(ranks: Sequence[Row]) -> Row:
+    """Return the highest counts of any rank."""
+    ours = highest([row.ours for row in ranks])
+    by_hand = highest([row.by_hand for row in ranks])
+    return Row(ours, by_hand)
+
+
+def run_emulated(world_size: int, function: Callable[..., T], *args: object) -> list[T]:
+    """Run ``function(*args)`` in a new process for each rank, and return the results by rank.
+
+    Raises:
+        NotMeasuredError: The emulator is not active.
+    """
+    if not cuda_emulator.IS_ACTIVE:
+        raise NotMeasuredError("it needs the CUDA emulator, which `make bench ARGS=host` provides")
+    os.environ[GPU_VARIABLE] = "1"
+    # Unless the ranks are forked, 64 processes would each import torch.
+    return launch(world_size, function, args, prepare=select_own_machine, start_method="fork")
+
+
+def count_jobs(names: Sequence[str]) -> dict[str, Row]:
+    """Run the jobs, with one launch for each world size."""
+    # The ranks are forked, so an import that asks whether there is a GPU must not initialize CUDA.
+    os.environ["PYTORCH_NVML_BASED_CUDA_CHECK"] = "1"
+    for name in names:
+        for module in JOBS[name].imports:
+            import_module(module)
+
+    rows = {}
+    for world_size in sorted({JOBS[name].ranks for name in names}):
+        selected = [name for name in names if JOBS[name].ranks == world_size]
+        by_rank = run_emulated(world_size, count_on_rank, selected)
+        for name in selected:
+            rows[name] = busiest([rank[name] for rank in by_rank])
+    return rows
+
+
+def format_counts(rows: Mapping[str, Row]) -> str:
+    """Return a table whose cells have our count, and then that of the hand-written code."""
+    lines = []
+    for name, job in JOBS.items():
+        row = rows[name]
+        pairs = zip(row.ours, row.by_hand, strict=True)
+        cells = [f"{ours:,} / {by_hand:,}" for ours, by_hand in pairs]
+        lines.append([job.title, str(job.ranks), *cells])
+    header = ["ours / by hand", "ranks", "Python calls", "kernels", "NCCL calls", "host syncs"]
+    return format_table(header, lines)
+
+
+# ---- Memory, traffic and connections -------------------------------------------------------------
+
+
+def nccl_totals() -> tuple[int, int, int]:
+    """Return the bytes moved, the peers and the memory of all communicators of this rank."""
+    communicators = cuda_emulator.communicators()
+    return (
+        sum(c.bytes_moved for c in communicators),
+        sum(max(c.send_peers, c.receive_peers) for c in communicators),
+        sum(c.memory for c in communicators),
+    )
+
+
+def measure(steps: Sequence[Step]) -> Footprint:
+    """Return what the last step costs this rank, with the connections that any step has made."""
+    _, peers_before, nccl_memory_before = nccl_totals()
+    *earlier_steps, last_step = steps
+    for step in earlier_steps:
+        step()
+    torch.cuda.synchronize()
+    gc.collect()  # Garbage that is freed during the step would hide a part of its peak.
+    torch.cuda.reset_peak_memory_stats()
+    memory_before = torch.cuda.memory_allocated()
+    moved_before, _, _ = nccl_totals()
+
+    counts = count(last_step)
+
+    moved, peers, nccl_memory = nccl_totals()
+    return Footprint(
+        python_calls=counts.python_calls,
+        kernels=counts.kernels,
+        peak_memory=torch.cuda.max_memory_allocated() - memory_before,
+        bytes_moved=moved - moved_before,
+        peers=peers - peers_before,
+        nccl_memory=nccl_memory - nccl_memory_before,
+    )
+
+
+def measure_on_rank(name: str) -> Footprints:
+    """Measure our collective and torch's on this rank, and check that they agree."""
+    torch.autograd.set_multithreading_enabled(False)
+    gc.freeze()  # Otherwise a collection would copy much of the forked process.
+    torch.manual_seed(dist.get_rank())
+    group = dist.new_group()  # torch's calls must not find connections that ours have made.
+    steps = [COLLECTIVES[name].prepare(group, number) for number in range(3)]
+    ours = measure([step.ours for step in steps])
+    by_hand = measure([step.by_hand for step in steps])
+    check_agreement(name, steps[-1].ours(), steps[-1].by_hand())
+    return Footprints(ours, by_hand)
+
+
+def measure_collective(name: str) -> Footprints:
+    """Return the highest costs of any rank. The ranks are new, since NCCL connects only once."""
+    ours, by_hand = zip(*run_emulated(RANKS, measure_on_rank, name), strict=True)
+    return Footprints(highest(ours), highest(by_hand))
+
+
+def format_footprints(rows: Mapping[str, Footprints]) -> str:
+    """Return a table whose cells have our cost, and then that of torch's own call."""
+
+    def cells(footprint: Footprint) -> list[str]:
+        return [
+            f"{footprint.python_calls:,}",
+            f"{footprint.kernels:,}",
+            f"{footprint.peak_memory / INPUT_BYTES:.2f}",
+            f"{footprint.bytes_moved / INPUT_BYTES:.2f}",
+            f"{footprint.peers:,}",
+            f"{footprint.nccl_memory // MIB:,}",
+        ]
+
+    lines = []
+    for name, row in rows.items():
+        pairs = zip(cells(row.ours), cells(row.by_hand), strict=True)
+        lines.append([COLLECTIVES[name].title, *map(" / ".join, pairs)])
+    header = ["Python calls", "kernels", "peak memory", "bytes moved", "peers", "NCCL's MiB"]
+    return format_table(["ours / torch", *header], lines)
+
+
+# ---- Many simulated ranks ------------------------------------------------------------------------
+
+
+def count_on_simulated_rank(adapter: SimulatedAdapter, has_cat_sizes: bool) -> SimulatedCounts:
+    """Count the second step of an ``all_to_all`` that has new sizes in each step."""
+    exchange = Exchange(Ring, adapter)
+    use_simulated_nccl(exchange, moves_data=False)
+    first, second = (simulated_all_to_all(exchange, n, has_cat_sizes=has_cat_sizes) for n in (0, 1))
+    first()
+    envelopes_before = sent_envelopes(exchange)
+    counter = CallCounter()
+
+    sys.setprofile(counter)
+    second()
+    sys.setprofile(None)
+
+    envelopes = sent_envelopes(exchange) - envelopes_before
+    return SimulatedCounts(envelopes.total(), peers=len(envelopes), python_calls=counter.calls)
+
+
+# The limit holds for a whole process, so simulated ranks would evict each other's calls.
+@mock.patch("collectives._engine.endpoint._MAX_CACHED_TRANSFERS", sys.maxsize)
+def simulated_table() -> str:
+    """Run the simulations, and return a table with the highest counts of any rank."""
+    lines = []
+    for title, has_cat_sizes in [("`sizes=` and `cat_sizes=`", True), ("only `sizes=`", False)]:
+        for world_size in SIMULATED_RANKS:
+            gc.disable()  # A collection would run the finalizers of other ranks.
+            counts = highest(simulate(world_size, count_on_simulated_rank, has_cat_sizes))
+            gc.enable()
+            lines.append([title, str(world_size), *(f"{value:,}" for value in counts)])
+    header = ["simulated ranks", "envelopes", "peers on the host", "Python calls"]
+    return format_table(["`all_to_all` with", *header], lines)
+
+
+# ---- The report ----------------------------------------------------------------------------------
+
+FOOTPRINT_LEGEND = f"""\
+The next table compares `collectives.functional` with torch's own calls, on {RANKS} ranks that each
+have {INPUT_BYTES // 1024} KiB of bf16. The peak memory and the bytes that a rank sends cover both
+passes, in multiples of that input. The last two columns show the peers that NCCL has connected for
+messages, and the memory of all its connections, which is outside of torch's allocator. **The bytes
+moved and NCCL's memory are modeled,** with ring algorithms and the buffers of one node of H100s."""
+
+SIMULATED_LEGEND = """\
+The last table counts what one rank does in both passes of an `all_to_all` with new sizes in each
+step, as in a mixture of experts. **These ranks are simulated in one process, with a stand-in for
+NCCL** that moves no data. They send the same envelopes as on GPUs. The Python calls leave out the
+transports and torch's call of NCCL, so they are lower than in the table above."""
+
+
+def report() -> str:
+    """Run all jobs and collectives, and return their tables."""
+    counts = format_counts(count_jobs(list(JOBS)))
+    footprints = format_footprints({name: measure_collective(name) for name in COLLECTIVES})
+    source = f"Counted on emulated A100s with torch {torch.__version__}."
+    simulated = simulated_table()  # This comes last, because a fork must precede all threads.
+    sections = [counts, FOOTPRINT_LEGEND, footprints, source, SIMULATED_LEGEND, simulated]
+    return "\n\n".join(sections)
+
+
+def main() -> None:
+    """Print our counts for the jobs that are named on the command line."""
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.suites.host", description=__doc__)
+    parser.add_argument("jobs", nargs="+", choices=[*JOBS, *COLLECTIVES])
+    parser.add_argument("--by-hand", action="store_true", help="print those of plain torch instead")
+    options = parser.parse_args()
+    rows: dict[str, Row | Footprints] = {
+        **count_jobs([name for name in options.jobs if name in JOBS]),
+        **{name: measure_collective(name) for name in options.jobs if name in COLLECTIVES},
+    }
+    counts = {name: row.by_hand if options.by_hand else row.ours for name, row in rows.items()}
+    print(json.dumps({name: values._asdict() for name, values in counts.items()}, indent=2))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,259 @@
+"""Measures how one rank's costs grow with the size of the job.
+
+The first table counts what real processes use at startup. The second is a model: it times the host
+code of a single rank whose peers don't exist.
+"""
+
+from __future__ import annotations
+
+import gc
+import math
+import time
+from collections.abc import Callable, Sequence
+from statistics import median, median_low
+from typing import TYPE_CHECKING, NamedTuple, cast
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from adapters.raw_ddp import RawDDPAdapter
+from collectives import Exchange, Ring
+from collectives._protocol.envelope import _DETAILS_START, _DIGESTS, _RUN
+from collectives._protocol.transport import Message, Work, memory_of
+from collectives.testing import SimulatedAdapter
+from tests.support.hosts import (
+    Cluster,
+    LocalHost,
+    Resources,
+    count_resources,
+    missing_requirement,
+    record,
+)
+from tests.support.simulated_nccl import use_simulated_nccl
+
+from ..harness import NotMeasuredError, format_table
+
+if TYPE_CHECKING:
+    from collectives.testing._world import SimulatedTransport
+
+# ---- Startup, on real processes ------------------------------------------------------------------
+
+REAL_SIZES = (8, 33, 128)
+RANKS_PER_NODE = 8
+IDLE_SECONDS = 5
+SETTLING_SECONDS = 2  # Slower ranks get this long to leave the barrier before we measure idle time.
+STAGES = {
+    "plain": "plain PyTorch",
+    "exchange": "after an `exchange`",
+    "all_gather": "after a CPU `all_gather`",
+}
+
+
+class Usage(NamedTuple):
+    """What a rank has used since it started, and the fraction of a core that it uses when idle."""
+
+    resources: Resources
+    idle_cpu: float
+
+
+def measure_usage(start: Resources) -> Usage:
+    """Measure this rank while the whole job is idle. Every rank must call this."""
+    dist.barrier()
+    now = count_resources()
+    # Leave out the files that this fork inherited, but count its main thread.
+    resources = now.since(start)._replace(threads=now.threads)
+    time.sleep(SETTLING_SECONDS)
+    cpu_before = time.process_time()
+    time.sleep(IDLE_SECONDS)
+    idle_cpu = (time.process_time() - cpu_before) / IDLE_SECONDS
+    time.sleep(SETTLING_SECONDS)
+    dist.barrier()
+    return Usage(resources, idle_cpu)
+
+
+def start_up() -> None:
+    """Record this rank's usage after each of the ``STAGES``."""
+    start = count_resources()
+    x = torch.ones(4)
+    dist.init_process_group("gloo")
+    record(plain=measure_usage(start))
+    ring = Exchange(Ring, RawDDPAdapter())
+    ring.exchange(to_left=x, to_right=x)
+    record(exchange=measure_usage(start))
+    ring.all_gather(x)
+    record(all_gather=measure_usage(start))
+
+
+def format_usage(ranks: Sequence[Usage]) -> list[str]:
+    """Return the cells of one row, which are medians across ranks except for rank 0's files."""
+    columns = zip(*(rank.resources for rank in ranks), strict=True)
+    typical = Resources(*map(median_low, columns))
+    return [
+        f"{typical.store_connections}",
+        f"{typical.store_requests:,}",
+        f"{typical.open_files:,}",
+        f"{ranks[0].resources.open_files:,}",
+        f"{typical.threads}",
+        f"{median(rank.idle_cpu for rank in ranks):.2%}",
+    ]
+
+
+def startup_table() -> str:
+    """Run one job per size, and return the table."""
+    rows = []
+    for size in REAL_SIZES:
+        with Cluster(math.ceil(size / RANKS_PER_NODE)) as cluster:
+            job = cluster.ranks(start_up, RANKS_PER_NODE, world_size=size, quick_exit=True)
+            job.check(timeout=900)
+            ranks = job.records()
+        for stage, title in STAGES.items():
+            rows.append([str(size), title, *format_usage([rank[stage] for rank in ranks])])
+    header = ["store connections", "store requests", "open files", "on rank 0", "threads"]
+    return format_table(["ranks", "per rank", *header, "idle CPU"], rows)
+
+
+# ---- Host time per call, in a model --------------------------------------------------------------
+
+MODELED_SIZES = (8, 128, 1024, 16_384)
+BATCH_SIZE = 4
+WARM_UP_CALLS = 3
+ROUNDS = 7
+CALLS_PER_ROUND = 20
+
+
+class Case(NamedTuple):
+    """A call to time, and whether its input and its output contain one batch for each rank."""
+
+    call: Callable[[Exchange, Tensor], Tensor]
+    splits_input: bool = False
+    concatenates: bool = False
+
+
+CASES = {
+    "`exchange`": Case(lambda e, x: e.exchange(to_left=x, to_right=x).from_left),
+    "`all_reduce`": Case(lambda e, x: e.all_reduce(x)),
+    "`reduce_scatter`": Case(lambda e, x: e.reduce_scatter(x), splits_input=True),
+    '`all_to_all(shapes="same")`': Case(
+        lambda e, x: e.all_to_all(x, shapes="same"), splits_input=True, concatenates=True
+    ),
+    '`all_gather(shapes="same")`': Case(
+        lambda e, x: e.all_gather(x, shapes="same"), concatenates=True
+    ),
+    "`all_gather` with shape discovery": Case(lambda e, x: e.all_gather(x), concatenates=True),
+}
+
+
+def _fill_sizes(tensor: Tensor) -> Tensor:
+    """If the tensor is shape discovery's table of sizes, give every rank the same batch size."""
+    if tensor.dtype == torch.int64:
+        tensor.fill_(BATCH_SIZE)
+    return tensor
+
+
+class EchoTransport:
+    """A transport for rank 0 whose peers instantly answer with a copy of its own envelope."""
+
+    rank = 0
+
+    def __init__(self, size: int) -> None:
+        self.size = size
+        self._envelopes: dict[int, bytes] = {}
+
+    def connect(self, peer: int, deadline: float) -> None:
+        """Do nothing."""
+
+    def send_envelope(
+        self, peer: int, header: bytes, payload: Sequence[Tensor], *_: object, **__: object
+    ) -> None:
+        """Prepare the peer's answer, which sends what we expect and expects what we send."""
+        sends, receives = _DIGESTS.unpack_from(header, _RUN.size)
+        answer = [header[: _RUN.size], _DIGESTS.pack(receives, sends), header[_DETAILS_START:]]
+        data = [_fill_sizes(tensor.clone()) for tensor in payload]
+        self._envelopes[peer] = b"".join([*answer, *map(memory_of, data)])
+
+    def receive_envelope(self, peer: int, *_: object) -> bytes:
+        """Return the peer's answer to the last envelope."""
+        return self._envelopes.pop(peer)
+
+    def post(self, messages: Sequence[Message], _label: object) -> list[Work]:
+        """Answer the messages of shape discovery, and move no other data."""
+        for message in messages:
+            if message.receive:
+                _fill_sizes(message.tensor)
+        return []
+
+    def may_receive_early(self, _peer: int) -> bool:
+        """Return ``True``, as gloo does."""
+        return True
+
+    def may_verify_late(self) -> bool:
+        """Return ``False``, as on GPUs."""
+        return False
+
+    def waiting_order(self, peers: Sequence[int]) -> list[int]:
+        """Return the peers in the given order."""
+        return list(peers)
+
+    def alive(self) -> bool:
+        """Return ``True``."""
+        return True
+
+    def abort(self, error: Exception) -> None:
+        """Do nothing, since no call ever waits."""
+
+
+def host_time(case: Case, size: int) -> float:
+    """Return the CPU seconds that one rank spends on a call and its backward pass."""
+    adapter = SimulatedAdapter(cast("SimulatedTransport", EchoTransport(size)))
+    exchange = Exchange(Ring, adapter)
+    use_simulated_nccl(exchange, moves_data=False)
+    x = torch.ones(BATCH_SIZE * (size if case.splits_input else 1), requires_grad=True)
+    # Autograd rejects this gradient if the model produces an output of the wrong size.
+    gradient = torch.ones(BATCH_SIZE * (size if case.concatenates else 1))
+
+    def time_calls(count: int) -> float:
+        start = time.process_time()
+        for _ in range(count):
+            torch.autograd.grad(case.call(exchange, x), x, gradient)
+        return (time.process_time() - start) / count
+
+    time_calls(WARM_UP_CALLS)
+    return median(time_calls(CALLS_PER_ROUND) for _ in range(ROUNDS))
+
+
+def model_table() -> str:
+    """Time every case at every size, and return the table."""
+    rows = []
+    for title, case in CASES.items():
+        rows.append([title, *(f"{1000 * host_time(case, size):.2f}" for size in MODELED_SIZES)])
+    header = [f"{size:,} ranks" for size in MODELED_SIZES]
+    return format_table(["Modeled host time, in ms", *header], rows)
+
+
+def record_model_table() -> None:
+    """Run the model in a fork, because later benchmarks may need to fork the main process."""
+    torch.set_num_threads(1)
+    gc.unfreeze()  # A real rank pays for garbage collection.
+    record(table=model_table())
+
+
+# ---- The report ----------------------------------------------------------------------------------
+
+MODEL_LEGEND = """\
+**The next table is a model, not a measurement of a real job.** A single process runs one rank's
+real host code for a call and its backward pass, along the code path for GPUs. Its envelopes are
+echoed straight back, and NCCL is replaced by a stub that does nothing. The times are lower bounds:
+they leave out the network, gloo, PyTorch's NCCL calls and waiting for other ranks."""
+
+
+def report() -> str:
+    """Return both tables."""
+    if reason := missing_requirement():
+        raise NotMeasuredError(reason)
+    startup = startup_table()
+    with LocalHost() as host:
+        job = host.ranks(record_model_table)
+        job.check()
+        model = job.records()[0]["table"]
+    return f"{startup}\n\n{MODEL_LEGEND}\n\n{model}"

@@ -1,0 +1,171 @@
+"""Times whole steps against hand-written exchanges: under a Trainer, and in a pipeline."""
+
+from __future__ import annotations
+
+import logging
+import os
+import sys
+import time
+import warnings
+from collections.abc import Callable, Mapping
+from functools import partial
+from pathlib import Path
+
+import lightning
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.utils.data import DataLoader, TensorDataset
+
+from adapters.lightning import LightningAdapter
+from collectives import Exchange, Ring
+
+from ..baselines import by_hand, direct
+from ..baselines.by_hand import Pair
+from ..harness import Times, check_agreement, run_ranks
+from . import pipeline
+from .exchange import (
+    BASELINE,
+    BATCHED,
+    OURS,
+    OVER_GLOO,
+    REPEAT,
+    SAME_HOST,
+    TRANSPORTS,
+    format_results,
+)
+
+ROUNDS = 9
+WARM_UP_STEPS = 10
+TIMED_STEPS = 30
+BATCH_SIZE = 32
+WIDTHS = {"512 B": 4, "1 MiB": 8192}  # The features per sample that give a batch this size.
+PLACES = {SAME_HOST: "same host", OVER_GLOO: "gloo"}
+POLICY_TEXT = (
+    "The next row shows what `SCHED_BATCH` gains when the ranks occupy all cores. Its first three"
+    " columns have Linux's default policy, as an ordinary job does. In the last two columns, all"
+    " threads have `SCHED_BATCH`, as after `chrt -b 0 python train.py`."
+)
+
+direct_swap: Callable[[Tensor, Tensor], Pair] = direct.Swap.apply
+batched_swap: Callable[[Tensor, Tensor], Pair] = by_hand.Swap.apply
+
+
+class HandWrittenModel(lightning.LightningModule):
+    """The model of examples/exchange_lightning.py, without the library."""
+
+    def __init__(self, width: int) -> None:
+        super().__init__()
+        self.encoder = nn.Linear(8, width)
+        self.starts: list[float] = []
+
+    def swap(self, features: Tensor) -> Pair:
+        """Return the features of both neighbors."""
+        return direct_swap(features, features)
+
+    def training_step(self, batch: list[Tensor]) -> Tensor:
+        """Record the time, and return the loss."""
+        self.starts.append(time.perf_counter())
+        features = nn.functional.normalize(self.encoder(batch[0]))
+        return (features @ torch.cat(self.swap(features)).T).square().mean()
+
+    def configure_optimizers(self) -> torch.optim.Optimizer:
+        """Return the optimizer of the example."""
+        return torch.optim.SGD(self.parameters(), lr=0.5)
+
+
+class BatchedModel(HandWrittenModel):
+    """The same model with open_clip's exchange, which is what most code has."""
+
+    def swap(self, features: Tensor) -> Pair:
+        """Return the features of both neighbors."""
+        return batched_swap(features, features)
+
+
+class ExchangeModel(HandWrittenModel):
+    """The same model with an Exchange, and thus with the callback and its safeguards."""
+
+    def __init__(self, width: int) -> None:
+        super().__init__(width)
+        self.exchange = Exchange(Ring, LightningAdapter(self))
+
+    def swap(self, features: Tensor) -> Pair:
+        """Return the features of both neighbors."""
+        return self.exchange.exchange(to_left=features, to_right=features)
+
+
+MODELS = {
+    BASELINE: HandWrittenModel,
+    REPEAT: HandWrittenModel,
+    OURS: ExchangeModel,
+    BATCHED: BatchedModel,
+}
+
+
+def train(name: str, width: int) -> HandWrittenModel:
+    """Return one of the ``MODELS`` after a fit, always from the same weights and samples."""
+    torch.manual_seed(0)
+    model = MODELS[name](width)
+    steps = WARM_UP_STEPS + TIMED_STEPS + 1  # The start of the last one ends the measurement.
+    dataset = TensorDataset(torch.rand(steps * BATCH_SIZE * dist.get_world_size(), 8))
+    trainer = lightning.Trainer(
+        accelerator="cpu", devices=2, strategy="ddp", max_epochs=1, barebones=True
+    )
+    trainer.fit(model, DataLoader(dataset, batch_size=BATCH_SIZE))
+    return model
+
+
+def race_fits(fits: Mapping[str, Callable[[], HandWrittenModel]]) -> Times:
+    """Time the fits in a rotating order, and check that they learn the same weights."""
+    warnings.simplefilter("ignore")
+    logging.disable(logging.INFO)
+    os.environ["LOCAL_RANK"] = str(dist.get_rank())  # This tells Lightning not to launch.
+    names = list(fits)
+    times: Times = {name: [] for name in names}
+    for _ in range(ROUNDS):
+        models = {name: fits[name]() for name in names}
+        for name, model in models.items():
+            check_agreement(name, model.state_dict(), models[BASELINE].state_dict())
+            times[name].append((model.starts[-1] - model.starts[WARM_UP_STEPS]) / TIMED_STEPS)
+        names.append(names.pop(0))
+    return times
+
+
+def measure_trainer(transport: str) -> dict[str, Times]:
+    """Time the step for every size on this rank."""
+    os.environ["COLLECTIVES_SAME_HOST"] = TRANSPORTS[transport]
+    results = {}
+    for size, width in WIDTHS.items():
+        fits = {name: partial(train, name, width) for name in MODELS}
+        results[f"{size}, {PLACES[transport]}"] = race_fits(fits)
+    return results
+
+
+def measure_policies() -> dict[str, Times]:
+    """Time the small step under Linux's default scheduling policy, and under ``SCHED_BATCH``."""
+    # The threads of the library start later, and keep the policy that the library gives them.
+    threads = [int(path.name) for path in Path("/proc/self/task").iterdir()]
+
+    def train_under(policy: int, name: str) -> HandWrittenModel:
+        for thread in threads:
+            os.sched_setscheduler(thread, policy, os.sched_param(0))
+        return train(name, WIDTHS["512 B"])
+
+    fits = {name: partial(train_under, os.SCHED_OTHER, name) for name in (BASELINE, REPEAT, OURS)}
+    for name in (BASELINE, OURS):
+        fits[f"{name}, `SCHED_BATCH`"] = partial(train_under, os.SCHED_BATCH, name)
+    return {"512 B, same host": race_fits(fits)}
+
+
+def report() -> str:
+    """Run the Trainer on two ranks and then the pipeline, and return their tables."""
+    results: dict[str, Times] = {}
+    # The safeguards use the default group, so each transport needs processes of its own.
+    for transport in TRANSPORTS:
+        results |= run_ranks(2, measure_trainer, transport)[0]
+    paragraphs = [format_results(results)]
+    if sys.platform == "linux":
+        paragraphs.append(POLICY_TEXT)
+        paragraphs.append(format_results(run_ranks(2, measure_policies)[0]))
+    paragraphs.append(pipeline.report())
+    return "\n\n".join(paragraphs)

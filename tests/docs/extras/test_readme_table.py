@@ -1,0 +1,101 @@
+"""Runs each cell of the README's comparison table in ``training_step``, on two ranks under DDP."""
+
+from __future__ import annotations
+
+import faulthandler
+import logging
+import multiprocessing
+import os
+import re
+import signal
+import warnings
+from datetime import timedelta
+from functools import partial
+from pathlib import Path
+
+import pytest
+import torch.distributed as dist
+from torch import Tensor
+from torch.utils.data import DataLoader
+
+from tests.support.docs import ROOT
+from tests.support.lightning_runners import make_runtime
+from tests.support.readme_table import CASES, RIVALS, Call, Case, Model, our_exchange, our_gather
+
+pytestmark = pytest.mark.matrix
+
+
+def train(case: Case, call: Call, rank: int, folder: Path) -> None:
+    """Train as one rank, and write the outcome and this library's warnings to files."""
+    faulthandler.disable()  # Its stack dump can turn an abort into a segmentation fault.
+    logging.getLogger("collectives").addHandler(logging.FileHandler(folder / "warnings"))
+    warnings.simplefilter("ignore")  # torch deprecates the function that Lightning calls.
+    timeout = timedelta(seconds=13)  # This library warns after 10 s.
+    dist.init_process_group("gloo", f"file://{folder}/store", timeout, world_size=2, rank=rank)
+    model = Model(case, call)
+    loader: DataLoader[Tensor] = DataLoader([case.batch(rank)] * 2, batch_size=None)  # type: ignore[arg-type]
+    try:
+        make_runtime("Trainer", max_epochs=1).fit(model, loader)
+    except Exception as error:  # noqa: BLE001 - Any error is an outcome.
+        model.outcome = f"{type(error).__name__}: {error}"
+    (folder / str(rank)).write_text(model.outcome)
+    os._exit(0)
+
+
+def observe(case: Case, call: Call, folder: Path) -> str:
+    """Run two ranks, and describe what happens in the words of the table."""
+    folder.mkdir()
+    fork = multiprocessing.get_context("fork")
+    ranks = [fork.Process(target=train, args=(case, call, rank, folder)) for rank in range(2)]
+    for process in ranks:
+        process.start()
+    for process in ranks:
+        process.join()  # The marker `ranks` ends these processes at its timeout.
+    if any(process.exitcode == -signal.SIGABRT for process in ranks):
+        return "A process crashes"
+    reports = [(folder / str(rank)).read_text() for rank in range(2)]
+    text = "\n".join(reports)
+    if re.search("timed out|ExchangeTimeout", text, re.IGNORECASE):
+        if re.search(rf"{Path(__file__).name}:\d+", (folder / "warnings").read_text()):
+            return "Hangs; a warning names the line"
+        return "Hangs silently until the timeout"
+    if all(report.startswith("ExchangeMismatch") for report in reports):
+        if all(" float16" in report and " bfloat16" in report for report in reports):
+            return "An error shows both dtypes"
+        return '`exchange` needs `shapes="discover"`' if "shapes='discover'" in text else text
+    if "Silently wrong values" in reports:  # Then the gradients do not matter.
+        return "Silently wrong values"
+    return ", ".join(sorted(set(reports) - {"Works"})) or "Works"
+
+
+def read_table() -> dict[str, dict[str, str]]:
+    """Return the text of the cells, by row and column."""
+    readme = (ROOT / "README.md").read_text(encoding="utf-8")
+    section = readme.partition("## Why not `self.all_gather`?")[2].partition("\n## ")[0]
+    lines = [line for line in section.splitlines() if line.startswith("| ")]
+    (_, *columns), *rows = (line.strip("| ").split(" | ") for line in lines)
+    return {row: dict(zip(columns, cells, strict=True)) for row, *cells in rows}
+
+
+def test_every_cell_has_a_test() -> None:
+    columns = {row: list(cells) for row, cells in read_table().items()}
+    assert columns == {row: ["This library", *RIVALS] for row in CASES}
+
+
+@pytest.mark.ranks(1, backend=None, timeout=60)  # Unlike pytest's process, a rank can fork safely.
+@pytest.mark.parametrize("column", RIVALS, ids=[call.__name__ for call in RIVALS.values()])
+@pytest.mark.parametrize("row", CASES)
+def test_cell_of_a_rival(row: str, column: str, tmp_path: Path) -> None:
+    assert observe(CASES[row], RIVALS[column], tmp_path / "run") == read_table()[row][column]
+
+
+@pytest.mark.ranks(1, backend=None, timeout=90)
+@pytest.mark.parametrize("row", CASES)
+def test_our_cell_holds_for_all_gather_and_exchange(row: str, tmp_path: Path) -> None:
+    outcome = observe(CASES[row], our_gather, tmp_path / "gather")
+    of_exchange = observe(CASES[row], our_exchange, tmp_path / "exchange")
+    if of_exchange != outcome:
+        discovering = partial(our_exchange, shapes="discover")
+        assert observe(CASES[row], discovering, tmp_path / "discover") == outcome
+        outcome = f"{outcome}; {of_exchange}"
+    assert outcome == read_table()[row]["This library"]

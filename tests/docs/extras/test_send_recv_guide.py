@@ -1,0 +1,255 @@
+"""The programs of the guide to send and recv equal one process, or fail as the guide shows."""
+
+from __future__ import annotations
+
+import runpy
+from collections import deque
+from copy import deepcopy
+from pathlib import Path
+from typing import Any
+
+import lightning
+import pytest
+import torch
+from torch import Tensor, nn
+from torch.nn.functional import cross_entropy
+from torch.testing import assert_close
+from torch.utils.data import TensorDataset
+
+from adapters.lightning import RankLocalStrategy
+from adapters.raw_ddp import RawDDPAdapter
+from collectives import Adapter, Exchange, Mesh, Ring, rank_local
+from collectives.errors import ExchangeMismatch, ExchangeTimeout
+from collectives.testing import simulate
+from tests.support import accelerator
+from tests.support.docs import ROOT, blocks, load_function, run_page
+from tests.support.lightning_runners import make_runtime
+
+PAGE = "docs/howto/send_recv.md"
+
+
+@pytest.fixture
+def scripts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Save the scripts of the guide, and return their folder."""
+    monkeypatch.chdir(tmp_path)
+    run_page(PAGE, commands=False)
+    return tmp_path
+
+
+def train_in_one_process(model: nn.Module, batches: list[Tensor]) -> None:
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    for inputs in batches:
+        optimizer.zero_grad()
+        cross_entropy(model(inputs), inputs.argmax(1)).backward()
+        optimizer.step()
+
+
+@pytest.mark.sample("ranks=3")
+@pytest.mark.ranks(1, 2, 3, 4, 8, timeout=100)
+def test_pipeline_equals_one_process(scripts: Path) -> None:
+    script = runpy.run_path(str(scripts / "pipeline.py"), run_name="__main__")
+    whole = script["make_model"]()
+    train_in_one_process(whole, [torch.randn(14, 8) for _ in range(3)])
+    expected = script["own_stage"](whole, Exchange(Ring, RawDDPAdapter()))
+    assert_close(script["stage"].state_dict(), expected.state_dict())
+
+
+@pytest.mark.sample("ranks=3")
+@pytest.mark.filterwarnings("ignore:::lightning")
+@pytest.mark.ranks(1, 2, 3, timeout=100)
+def test_trainer_equals_one_process(scripts: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def trainer_on_these_ranks(**options: Any) -> Any:
+        del options["devices"]
+        options.setdefault("use_distributed_sampler", True)  # This is Lightning's default.
+        return make_runtime("Trainer", **options)
+
+    monkeypatch.chdir(scripts)
+    monkeypatch.syspath_prepend(scripts)
+    monkeypatch.setattr(lightning, "Trainer", trainer_on_these_ranks)
+    script = runpy.run_path("pipeline_lightning.py", run_name="__main__")
+    inputs = script["inputs"]
+    whole = script["make_model"]()
+    train_in_one_process(whole, inputs.split(14))
+    assert_close(torch.cat(script["outputs"]), whole(inputs))
+    assert_close(torch.load("pipeline.ckpt")["state_dict"], whole.state_dict(prefix="layers."))
+    torch.distributed.destroy_process_group()
+    assert_close(script["Pipeline"].load_from_checkpoint("pipeline.ckpt")(inputs), whole(inputs))
+
+
+@pytest.mark.parametrize("sizes", [(1,), (1, 1, 1), (5, 5), (14, 16)], ids=str)
+def test_loss_of_a_short_batch(scripts: Path, sizes: tuple[int, ...]) -> None:
+    script = runpy.run_path(str(scripts / "pipeline.py"))
+    whole = script["make_model"]()
+    batches = [torch.randn(size, 8) for size in sizes]
+
+    def program(adapter: Adapter) -> Any:
+        exchange = Exchange(Ring, adapter)
+        x = batches[exchange.rank]
+        stage = script["own_stage"](whole, exchange)
+        return script["pipeline_loss"](stage, exchange, x, x.argmax(1))
+
+    expected = cross_entropy(whole(batches[0]), batches[0].argmax(1))
+    assert_close(simulate(len(sizes), program)[-1], expected)
+
+
+def check_two_pipelines(device: str, *, by_hand: bool) -> None:
+    script = runpy.run_path("two_pipelines.py")
+    pipelines: Any = script["Pipelines"]
+    step_by_hand = load_function(PAGE, "step_by_hand")
+
+    class ByHand(pipelines):  # type: ignore[misc]
+        def training_step(self, batch: list[Tensor]) -> None:
+            self.optimizers().zero_grad()
+            step_by_hand(self.layers, self.exchange, *batch, backward=self.manual_backward)
+            self.optimizers().step()
+
+    whole = script["make_model"]()
+    inputs = torch.randn(30, 8)  # The last batch of each pipeline has one sample.
+    model = (ByHand if by_hand else pipelines)(TensorDataset(inputs, inputs.argmax(1)))
+    model.automatic_optimization = not by_hand
+    trainer = make_runtime(
+        "Trainer",
+        accelerator=device,
+        strategy=RankLocalStrategy(),
+        max_epochs=1,
+        use_distributed_sampler=True,
+    )
+    trainer.fit(model)
+    trainer.save_checkpoint("two_pipelines.ckpt")
+    train_in_one_process(whole, list(inputs.split(14)))
+    saved = torch.load("two_pipelines.ckpt", map_location="cpu")["state_dict"]
+    assert_close(saved, whole.state_dict(prefix="layers."))
+    own_layers = whole[4:] if trainer.global_rank % 2 else whole[:4]
+    assert_close(model.layers.state_dict(), own_layers.state_dict())
+
+
+@pytest.mark.sample(1)
+@pytest.mark.filterwarnings("ignore:::lightning")
+@pytest.mark.parametrize("sender", ["autograd", "hand"])
+@pytest.mark.ranks(4, timeout=100)
+def test_two_pipelines_equal_one_process(
+    sender: str, scripts: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(scripts)
+    monkeypatch.syspath_prepend(scripts)
+    check_two_pipelines("cpu", by_hand=sender == "hand")
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:::lightning")
+@pytest.mark.parametrize("sender", ["autograd", "hand"])
+@accelerator.ranks(4)
+def test_two_pipelines_on_an_accelerator(
+    sender: str, scripts: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(scripts)
+    monkeypatch.syspath_prepend(scripts)
+    check_two_pipelines("cuda", by_hand=sender == "hand")
+
+
+@pytest.mark.parametrize(("pipelines", "stages"), [(1, 1), (2, 1), (1, 2), (2, 3)])
+def test_scale_of_gradients_that_are_sent_by_hand(pipelines: int, stages: int) -> None:
+    step_by_hand = load_function(PAGE, "step_by_hand")
+    whole = nn.Sequential(*(nn.Linear(8, 8) for _ in range(stages)))
+    inputs = torch.randn(6, 8)
+    mesh = Mesh((pipelines, stages), axes=("data", "stage"))
+
+    def program(adapter: Adapter) -> list[Tensor | None]:
+        exchange = Exchange(mesh, adapter)
+        pipeline, stage = mesh.coords(exchange.rank)
+        layer = deepcopy(whole[stage])
+        rank_local(layer, exchange, "weight", "bias", samples="same", axis="stage")
+        x = inputs.chunk(pipelines)[pipeline]
+        step_by_hand(layer, exchange, x, x.argmax(1), backward=torch.autograd.backward)
+        return [parameter.grad for parameter in layer.parameters()]
+
+    gradients = simulate(mesh.size, program)
+    cross_entropy(whole(inputs), inputs.argmax(1)).backward()
+    expected = [[parameter.grad for parameter in layer.parameters()] for layer in whole]
+    assert_close(gradients, expected * pipelines)
+
+
+@pytest.mark.slow
+@pytest.mark.ranks(2)
+def test_discovery_waits_even_with_a_group_for_each_direction(rank: int) -> None:
+    groups = [torch.distributed.new_group() for _ in range(2)]
+    to_rank = [Exchange(Ring, RawDDPAdapter(group), timeout=3) for group in groups]
+    for exchange in to_rank:
+        exchange.shift(torch.ones(1))  # The first call of a group would wait in any case.
+    with pytest.raises(ExchangeTimeout, match="discover"):
+        to_rank[rank].permute(None, [(1 - rank, rank)], shapes="discover", async_op=True)
+    torch.distributed.barrier()  # A rank that exits early would change the error of its peer.
+
+
+@pytest.mark.ranks(2)
+def test_one_call_discovers_the_shapes_of_both_directions(rank: int) -> None:
+    exchange = Exchange(Ring, RawDDPAdapter())
+    for sizes in [(1, 3), (2, 0)]:
+        tensors = [torch.full((size,), float(size), requires_grad=True) for size in sizes]
+        received = load_function(PAGE, "start_swap")(exchange, tensors[rank]).wait()
+        assert_close(received, tensors[1 - rank])
+        exchange.join(received.square().sum()).backward()
+        assert_close(tensors[rank].grad, 2 * tensors[rank])
+
+
+def gradient_through(name: str) -> Tensor | None:
+    exchange = Exchange(Ring, RawDDPAdapter())
+    x = torch.tensor(2.0 + exchange.rank, requires_grad=True)
+    result = load_function(PAGE, name)(exchange, x)
+    exchange.join((1 + exchange.rank) * result).backward()
+    return x.grad
+
+
+@pytest.mark.parametrize(("name", "gradients"), [("swap", [2, 1]), ("ask", [3, 2])])
+@pytest.mark.ranks(2)
+def test_habit_of_isend_and_its_remedy(name: str, gradients: list[int], rank: int) -> None:
+    assert gradient_through(name) == gradients[rank]
+    with pytest.raises(ExchangeMismatch) as caught:
+        gradient_through(f"{name}_fails")
+    codes = [code for _, code in blocks(PAGE)]
+    (index,) = [i for i, code in enumerate(codes) if f"def {name}_fails(" in code]
+    assert f"ExchangeMismatch: {caught.value}".startswith(codes[index + 1].strip())
+
+
+def send_labels_to_the_last_stage(*, receives_first: bool) -> Any:
+    exchange = Exchange(Ring, RawDDPAdapter())
+    x = torch.tensor(7 + exchange.rank)
+    if exchange.rank == 0:
+        sending = exchange.permute(x, [(0, 2)], async_op=True)
+        exchange.permute(x, [(0, 1)])
+        return sending.wait()
+    if exchange.rank == 1:
+        return exchange.permute(2 * exchange.permute(x, [(0, 1)]), [(1, 2)])
+    sources = (0, 1) if receives_first else (1, 0)
+    return [exchange.permute(x, [(source, 2)]) for source in sources]
+
+
+@pytest.mark.slow
+@pytest.mark.ranks(3)
+def test_labels_that_are_sent_first_must_be_received_first(rank: int) -> None:
+    assert send_labels_to_the_last_stage(receives_first=True) == [0, 0, [7, 14]][rank]
+    message = "ranks 0, 1 and 2 are waiting for each other"
+    assert message in (ROOT / PAGE).read_text("utf-8")
+    with pytest.raises(ExchangeMismatch, match=message):
+        send_labels_to_the_last_stage(receives_first=False)
+
+
+def backward_per_microbatch(adapter: Adapter, warmup: int) -> Tensor | None:
+    """Run two stages, of which the first stays ``warmup`` forward passes ahead."""
+    exchange = Exchange(Ring, adapter)
+    weight = torch.tensor(2.0 + exchange.rank, requires_grad=True)
+    losses: deque[Tensor] = deque()
+    for x in (1.0, 10.0):
+        received = exchange.permute(x * weight, [(0, 1)])
+        losses.append(exchange.join(received * weight))
+        if exchange.rank == 1 or len(losses) > warmup:
+            losses.popleft().backward()
+    return weight.grad
+
+
+def test_autograd_runs_one_microbatch_at_a_time_but_not_1f1b() -> None:
+    assert simulate(2, backward_per_microbatch, 0) == [33, 22]
+    message = "has skipped a backward exchange"
+    assert message in (ROOT / PAGE).read_text("utf-8")
+    with pytest.raises(ExchangeMismatch, match=message):
+        simulate(2, backward_per_microbatch, 1)

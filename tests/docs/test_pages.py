@@ -1,0 +1,64 @@
+"""Tests for the links, translations and quoted error messages in the documentation."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+import torch
+
+import collectives.functional  # noqa: F401  (This registers the operators.)
+from tests.support.docs import PAGES, ROOT, blocks
+
+CHINESE = {
+    "README.md": "docs/zh/index.md",
+    "docs/howto/lightning.md": "docs/zh/lightning.md",
+    "docs/tutorial.md": "docs/zh/tutorial.md",
+}
+LINK = re.compile(r"\]\((?!https?:)([^)#]+)")
+QUOTED = re.compile(r"`([^`]+)`")
+
+
+@pytest.mark.parametrize("page", CHINESE)
+def test_translation_has_the_same_headings_and_code(page: str) -> None:
+    parts = re.compile(r"^#+ |^```.*?^```$", re.MULTILINE | re.DOTALL)
+    translated = (ROOT / CHINESE[page]).read_text("utf-8")
+    assert parts.findall(translated) == parts.findall((ROOT / page).read_text("utf-8"))
+
+
+@pytest.mark.parametrize(
+    "page", [*PAGES, "CHANGELOG.md", "CONTRIBUTING.md", "benchmarks/README.md"]
+)
+def test_relative_links_exist(page: str) -> None:
+    """These are the links as GitHub renders them. ``make docs`` checks the built pages."""
+    links = LINK.findall((ROOT / page).read_text("utf-8"))
+    assert [link for link in links if not (ROOT / page).parent.joinpath(link).exists()] == []
+
+
+def test_troubleshooting_quotes_real_error_messages() -> None:
+    files = [path for root in ("collectives", "adapters") for path in ROOT.glob(f"{root}/**/*.py")]
+    # Join string literals that are implicitly concatenated across lines.
+    source = re.sub(r'"\s*f?"', "", "\n".join(path.read_text("utf-8") for path in files))
+    page = (ROOT / "docs/troubleshooting.md").read_text("utf-8")
+    section = page.split("\n## Errors from this library\n")[1].partition("\n## ")[0]
+    entries = section.partition("\n### ")[2]
+    quoted = [
+        text for line in entries.split("\n- ")[1:] for text in QUOTED.findall(line.split(": ")[0])
+    ]
+    assert [text for text in quoted if text not in source] == []
+
+
+def test_picture_of_the_layers_matches_the_contract() -> None:
+    pyproject = (ROOT / "pyproject.toml").read_text("utf-8")
+    (contract,) = re.findall(r"^layers = \[$(.*?)^\]", pyproject, re.MULTILINE | re.DOTALL)
+    layers = [layer.split(" | ") for layer in re.findall(r'"(.+)"', contract)]
+    (picture,) = [text for _, text in blocks("docs/architecture.md") if "\n_engine " in text]
+    # At least three spaces separate the packages of a layer from their description.
+    drawn = [line.partition("   ")[0].split() for line in picture.splitlines()]
+    assert drawn == layers
+
+
+def test_all_registered_operators_are_listed() -> None:
+    page = (ROOT / "docs/maintaining.md").read_text("utf-8")
+    listed = set(re.findall(r"`(collectives::\w+)`", page))
+    assert listed == {f"collectives::{name}" for name in torch.ops.collectives}

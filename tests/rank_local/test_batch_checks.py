@@ -1,0 +1,259 @@
+"""Tests for ``samples=`` of ``rank_local``, against which the first batch is checked."""
+
+from __future__ import annotations
+
+import re
+import warnings
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import lightning.pytorch as pl
+import numpy as np
+import pytest
+import torch
+from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.utils.data import DataLoader, DistributedSampler
+
+from adapters.fabric import FabricAdapter
+from adapters.lightning import LightningAdapter
+from adapters.raw_ddp import RawDDPAdapter
+from collectives import Adapter, Exchange, Mesh, Ring, distributed_sampler, rank_local
+from collectives.errors import ArgumentError, CollectivesError, ExchangeMismatch
+from collectives.testing import simulate
+from tests.support.rank_local_jobs import (
+    adam,
+    assert_same,
+    linear,
+    make_fabric,
+    make_trainer,
+    own_warnings,
+    random,
+)
+
+pytestmark = pytest.mark.filterwarnings("ignore:::lightning", "ignore:::lightning_fabric")
+
+DATA: Any = random(7, 8, 3)
+MESH = Mesh((2, 2), axes=("data", "tensor"))
+DIFFERENT = r'ranks \[0, 1\] got different first batches, but samples="same"'
+EQUAL = r'ranks \[0, 1\] got the same first batch, but samples="split"'
+
+
+class TensorParallel(pl.LightningModule):
+    """A shared trunk, and two shards whose outputs are added."""
+
+    def __init__(self, rank: int, samples: Any, axis: str | None = None) -> None:
+        super().__init__()
+        self.axis = axis
+        self.trunk = linear(0)
+        self.shard = linear(1 + rank % 2)
+        self.exchange = Exchange(MESH if axis else Ring, LightningAdapter(self), timeout=30)
+        rank_local(self, self.exchange, "shard", samples=samples, axis=axis)
+
+    def training_step(self, x: Tensor) -> Any:
+        output = self.exchange.all_reduce(self.shard(self.trunk(x)), axis=self.axis)
+        return (output - x).square().mean()
+
+    def configure_optimizers(self) -> Any:
+        return adam(self.parameters())
+
+
+class WithSampler(TensorParallel):
+    def train_dataloader(self) -> DataLoader[Tensor]:
+        sampler: Any = distributed_sampler(DATA, self.exchange, replicate=self.axis, shuffle=False)
+        return DataLoader(DATA, 2, sampler=sampler)
+
+
+def check_against_one_process(module: TensorParallel, rank: int, batch_size: int) -> None:
+    layers = nn.ModuleList(linear(seed) for seed in range(3))
+    trunk, *shards = layers
+    optimizer = adam(layers.parameters())
+    for x in DATA.split(batch_size):
+        optimizer.zero_grad()
+        (sum(shard(trunk(x)) for shard in shards) - x).square().mean().backward()
+        optimizer.step()
+    assert_same(module.trunk.state_dict(), trunk.state_dict())
+    assert_same(module.shard.state_dict(), shards[rank % 2].state_dict())
+
+
+@pytest.mark.slow
+@pytest.mark.ranks(2, 4, timeout=100)
+def test_same_refuses_lightnings_sampler(rank: int, world_size: int) -> None:
+    axis = "tensor" if world_size == 4 else None
+    with pytest.raises(ExchangeMismatch, match=f"{DIFFERENT}.*replicate={axis!r}"):
+        make_trainer(use_distributed_sampler=True).fit(
+            TensorParallel(rank, "same", axis), DataLoader(DATA, 2)
+        )
+    module = WithSampler(rank, "same", axis)
+    make_trainer(use_distributed_sampler=True).fit(module)
+    check_against_one_process(module, rank, batch_size=world_size)
+    with pytest.raises(ExchangeMismatch, match=EQUAL):
+        make_trainer().fit(WithSampler(rank, "split", axis))
+
+
+@pytest.mark.ranks(2, timeout=100)
+def test_remedies(rank: int) -> None:
+    module = TensorParallel(rank, "same")
+    make_trainer(use_distributed_sampler=False).fit(module, DataLoader(DATA, 2))
+    check_against_one_process(module, rank, batch_size=2)
+    loader = DataLoader(DATA, 2, sampler=DistributedSampler(DATA))
+    make_trainer(use_distributed_sampler=False).fit(TensorParallel(rank, "split"), loader)
+    for splits in (True, False):
+        trainer = make_trainer(use_distributed_sampler=splits)
+        trainer.fit(TensorParallel(rank, "own"), DataLoader(DATA, 2))
+
+
+@pytest.mark.slow
+@pytest.mark.ranks(2, timeout=100)
+def test_a_resumed_run_is_checked(rank: int, tmp_path: Path) -> None:
+    trainer = make_trainer()
+    trainer.fit(WithSampler(rank, "same"))
+    trainer.save_checkpoint(tmp_path / "a")
+    make_trainer(max_epochs=2).fit(WithSampler(rank, "same"), ckpt_path=tmp_path / "a")
+    trainer = make_trainer(max_epochs=2, use_distributed_sampler=True)
+    with pytest.raises(ExchangeMismatch, match=DIFFERENT):
+        trainer.fit(TensorParallel(rank, "same"), DataLoader(DATA, 2), ckpt_path=tmp_path / "a")
+
+
+class Evaluated(TensorParallel):
+    def validation_step(self, x: Tensor) -> None:
+        self.log("loss", self.training_step(x), sync_dist=True)
+
+    def test_step(self, x: Tensor) -> None:
+        self.training_step(x)
+
+    def predict_step(self, x: Tensor) -> Any:
+        return self.training_step(x)
+
+    def val_dataloader(self) -> DataLoader[Tensor]:
+        sampler: Any = distributed_sampler(DATA, self.exchange, replicate=self.axis, shuffle=False)
+        return DataLoader(DATA, 2, sampler=sampler)
+
+
+@pytest.mark.sample("ranks=2")
+@pytest.mark.ranks(2, 4, timeout=100)
+@pytest.mark.filterwarnings("ignore:Using `DistributedSampler` with the dataloaders")
+def test_same_also_holds_for_evaluation(rank: int, world_size: int) -> None:
+    module = Evaluated(rank, "same", "tensor" if world_size == 4 else None)
+    hidden = linear(0)(DATA)
+    expected = (linear(1)(hidden) + linear(2)(hidden) - DATA).square().mean().item()
+    result = make_trainer(use_distributed_sampler=True).validate(module)
+    assert result == [{"loss": pytest.approx(expected)}]
+    for stage in ("validate", "test", "predict"):
+        run = getattr(make_trainer(use_distributed_sampler=True), stage)
+        with pytest.warns(UserWarning, match="got different evaluation batches"):
+            run(module, DataLoader(DATA, 2))
+
+
+class EpochStream:
+    """Yields the given batches, which differ from one epoch to the next."""
+
+    def __init__(self, *epochs: list[Any]) -> None:
+        self.epochs = iter(epochs)
+
+    def __iter__(self) -> Iterator[Any]:
+        yield from next(self.epochs, [])
+
+
+@pytest.mark.ranks(2, timeout=100)
+@pytest.mark.filterwarnings("ignore::UserWarning")
+def test_unusual_first_batches_do_not_hang(rank: int) -> None:
+    class TakesIterator(TensorParallel):
+        def training_step(self, dataloader_iter: Any) -> Any:
+            return super().training_step(next(dataloader_iter)[0])
+
+    x = random(rank, 2, 3)
+    make_trainer().fit(TakesIterator(rank, "split"), EpochStream([x, x]))
+
+    starts_with_none = [[None, x], [x, None]][rank]
+    module = TensorParallel(rank, "split")
+    module.trunk.requires_grad_(False)
+    module.training_step = lambda x: module.shard(x).sum()  # type: ignore[method-assign]
+    make_trainer().fit(module, EpochStream(starts_with_none))
+
+    starts_empty = [EpochStream([], [x, x]), EpochStream([x, x])][rank]
+    warnings.filterwarnings("error", "fit: the ranks have .* batches")  # The guide has this line.
+    with pytest.raises((UserWarning, CollectivesError), match="even_steps"):
+        make_trainer(max_epochs=3).fit(TensorParallel(rank, "split"), starts_empty)
+
+
+@pytest.mark.ranks(2, timeout=100)
+@pytest.mark.parametrize("runtime", ["Fabric", "DDP"])
+def test_loops_only_warn_about_the_first_arguments_of_ddp(runtime: str, rank: int) -> None:
+    def wrap(samples: Any) -> Any:
+        model = linear(0)
+        if runtime == "DDP":
+            rank_local(model, Exchange(Ring, RawDDPAdapter()), "bias", samples=samples)
+            return DistributedDataParallel(model)
+        fabric = make_fabric(precision="64-true")
+        fabric.launch()
+        rank_local(model, Exchange(Ring, FabricAdapter(fabric)), "bias", samples=samples)
+        return fabric.setup(model)
+
+    warm_up = torch.zeros_like(DATA[0])
+    for samples, first, expected in [
+        ("same", warm_up + rank, DIFFERENT),
+        ("split", warm_up, EQUAL),
+    ]:
+        with own_warnings() as messages:
+            wrapped = wrap(samples)
+            wrapped(input=first).sum().backward()
+            wrapped(input=first).sum().backward()
+        assert [bool(re.search(expected, text)) for text in messages] == [True] * (rank == 0)
+        torch.testing.assert_close(wrapped.module.bias.grad, torch.ones(3).double())
+        wrap("own")(first)  # This is the remedy.
+    wrapped = wrap("same")
+    with torch.no_grad():
+        wrapped(DATA[rank])
+    for x in (DATA, DATA[rank]):
+        wrapped(x).sum().backward()
+
+
+@dataclass
+class BatchRecord:
+    value: object
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "refused"),
+    [
+        (DATA, DATA.flip(0), "same"),
+        (DATA.bfloat16().T, DATA.bfloat16().T.contiguous(), "split"),
+        (["a", "b"], ["b", "a"], "same"),
+        ({"x": (DATA, 1)}, {"x": (DATA, 2)}, "same"),
+        (BatchRecord(np.arange(2)), BatchRecord(np.arange(2)[::-1]), "same"),
+        ((0, "", None, DATA[:0]), (0, "", None, DATA[:0]), "split"),
+        ((object(), 1), (object(), 2), "same"),
+        ((object(), 1), (object(), 1), None),
+        (DATA.to_sparse(), DATA.to("meta"), None),
+        (None, DATA, None),
+        ((), (), None),
+    ],
+)
+@pytest.mark.parametrize("samples", ["same", "split", "own"])
+def test_what_is_compared(first: object, second: object, refused: str | None, samples: Any) -> None:
+    def program(adapter: Adapter) -> bool:
+        exchange = Exchange(Ring, adapter)
+        parts = rank_local(linear(0), exchange, "weight", "bias", samples=samples)
+        try:
+            parts._parts.run.check_samples([first, second][exchange.rank])
+        except ExchangeMismatch:
+            return True
+        return False
+
+    assert simulate(2, program) == [samples == refused] * 2
+
+
+def test_samples_is_required_and_equal_on_all_ranks() -> None:
+    def program(adapter: Adapter) -> None:
+        exchange = Exchange(Ring, adapter)
+        wrong: Any
+        for wrong in ({}, {"samples": "all"}):
+            with pytest.raises(ArgumentError, match=r'"split" if .* "same" if .* or "own"'):
+                rank_local(linear(0), exchange, "bias", **wrong)
+        with pytest.raises(ArgumentError, match="the ranks differ in axis= or samples="):
+            rank_local(linear(0), exchange, "bias", samples="same" if exchange.rank else "own")
+
+    simulate(2, program)
