@@ -1,7 +1,8 @@
 """An operation along one axis of a mesh equals the same operation on a ring of that axis's ranks.
 
 The axis has three ranks, the other axis two, and the world six. A rank's coordinate also differs
-from its rank, so no two of these numbers can be confused. ``test_invariants.py`` tests the ring itself.
+from its rank, so no two of these numbers can be confused. ``test_invariants.py`` tests the
+ring itself.
 """
 
 from __future__ import annotations
