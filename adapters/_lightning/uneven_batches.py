@@ -12,7 +12,7 @@ import warnings
 from typing import TYPE_CHECKING, Any
 
 from collectives._data.even_steps import pads_with_none
-from collectives._training.coordination import max_integers
+from collectives._operations.host_values import Subject, min_and_max
 from collectives._utils.reporting import rank_error
 
 from .trainer_state import flatten_loaders, is_plain_loader
@@ -87,12 +87,9 @@ class EvenBatches:
         is_exact = all(map(is_plain_loader, flatten_loaders(trainer.train_dataloader)))
         batch = (trainer.current_epoch, trainer.fit_loop.batch_idx)
         own = (length, is_exact, is_padding, *batch, is_last, trainer.accumulate_grad_batches)
-        # The maximum of the negated values is the negated minimum.
-        maxima = max_integers(self._world, "count_batches", *own, *(-x for x in own))
-        longest, _, any_is_padding, *highest_position = maxima[: len(own)]
-        shortest, all_are_exact, all_are_padding, *lowest_position = (
-            -x for x in maxima[len(own) :]
-        )
+        minima, maxima = min_and_max(self._world, Subject("count_batches"), own)
+        shortest, all_are_exact, all_are_padding, *lowest_position = minima
+        longest, _, any_is_padding, *highest_position = maxima
         self.has_parted = lowest_position != highest_position
         self._is_decided = self.has_parted or (shortest == longest and all_are_exact > 0)
         if _UNKNOWN < shortest < longest:

@@ -12,18 +12,16 @@ from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, Literal, NoReturn, TypeVar, overload
 
-import numpy as np
 from torch.utils.data import DataLoader, IterableDataset
 
 from .._engine.endpoint import Endpoint
-from .._operations.host_values import Subject, all_reduce_max
+from .._operations.host_values import Subject, min_and_max
 from .._utils.compiler import disable_compile
 from .._utils.duck_typing import is_instance
 from .._utils.reporting import rank_error
 from .._utils.torch_internals import mark_epoch_finished, resumes_finished_epoch
 from .._utils.values import format_arguments
 from ..errors import ArgumentError, ExchangeError
-from ..topology._group import whole_group
 
 if TYPE_CHECKING:
     from ..exchange import Exchange
@@ -284,12 +282,9 @@ class _EvenSteps:
         exchange = self._exchange
         # An earlier failure must not get the advice below.
         exchange._endpoint.communicator.check_ready()
-        group = whole_group(exchange.topology, exchange.rank)
         subject = Subject("even_steps", format_arguments(when=self._when, topic=topic))
         try:
-            # The maximum of the negated counts gives their minimum in the same exchange.
-            own = np.array([count, -count, self._inexact], dtype=np.int64)
-            largest, negated_smallest, inexact = all_reduce_max(exchange, group, subject, own)
+            minima, maxima = min_and_max(exchange, subject, [count, self._inexact])
         except ExchangeError as error:
             error.args = (
                 f"{error}\nAll ranks must enter an even_steps loop together and leave it at the"
@@ -297,11 +292,12 @@ class _EvenSteps:
                 " read batches on one rank only, iterate over the unwrapped loader.",
             )
             raise
+        smallest = minima[0]
+        largest, inexact = maxima
         self._inexact = bool(inexact)
-        smallest = -int(negated_smallest)
         if self._when == "first" or smallest == _UNSIZED:
             return smallest
-        return int(largest)
+        return largest
 
 
 def pads_with_none(loader: object) -> bool:

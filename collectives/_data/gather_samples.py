@@ -36,7 +36,6 @@ from .._utils.compiler import disable_compile
 from .._utils.precision import cat
 from .._utils.reporting import rank_error
 from .._utils.values import format_arguments
-from ..topology._group import whole_group
 from .columns import NAME, Column, Columns, Form, SampleError, merge_forms, rebuild
 from .deduplicate import ID_PER_ROW, Selection, Vector, read_ids, select_rows
 from .loader_indices import PASS_IDS, describe_dataset, find_indices
@@ -204,9 +203,8 @@ def gather_samples(
         problem = f"cannot read the arguments: {type(error).__name__}: {error}"
         manifest = _SampleManifest(error=(problem, ""))
 
-    group = whole_group(exchange.topology, exchange.rank)
     subject = Subject(NAME, format_arguments(keep=keep, dst=dst))
-    messages = gather_bytes(exchange, group, subject, _encode_manifest(manifest))
+    messages = gather_bytes(exchange, subject, _encode_manifest(manifest))
     manifests = [_decode_manifest(message, exchange) for message in messages]
     try:
         _check_manifests(manifests)

@@ -1,15 +1,16 @@
-"""Exchanges the small data that ranks need on the host: sizes, flags and encoded descriptions.
+"""Exchanges small values that the ranks need on the host, such as sizes, flags and descriptions.
 
-All of it travels in CPU tensors, outside of autograd, so reading it never synchronizes a device.
+The values are sent in CPU tensors, outside autograd, so reading them never synchronizes a device.
 
-The ranks of a group learn each other's data in a logarithmic number of rounds, through
-:func:`all_reduce_max` or :func:`transpose_sizes`. These exchanges also carry the operation's
-``arguments``, as every plan does, so ranks whose options differ raise a mismatch. Neighbors use
-:func:`send_bytes` instead.
+:func:`all_reduce_max` takes a logarithmic number of rounds, and :func:`min_and_max` and the three
+``gather_*`` functions are built on it. They involve every rank unless you pass a ``group``. Each
+call also sends its :class:`Subject`, so ranks that pass different options raise a mismatch.
+:func:`transpose_sizes` is the all-to-all counterpart, and :func:`send_bytes` is for neighbors.
 """
 
 from __future__ import annotations
 
+import json
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -20,12 +21,14 @@ from .._engine import request
 from .._engine.call import prepare_call
 from .._protocol.dissemination import dissemination
 from .._protocol.plan import Plan, Spec, Transfer, spec_of
+from .._protocol.records import parse
 from .._utils.compiler import runs_on_host
 from .._utils.memory import total_memory
-from .._utils.reporting import rank_error
+from .._utils.reporting import at_rank, rank_error
 from .._utils.torch_internals import disable_transforms
 from .._utils.values import Arguments, format_call
 from ..errors import ExchangeError
+from ..topology._group import whole_group
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -86,18 +89,33 @@ def _plan_rounds(ranks: tuple[int, ...], position: int, subject: Subject) -> lis
     return plans
 
 
-@runs_on_host
-def gather_sizes(
-    exchange: ExchangeBase, group: Group, subject: Subject, sizes: Sequence[int] = ()
-) -> list[list[int]]:
-    """Return the non-negative integers of each rank of a group, which all pass equally many.
+def min_and_max(
+    exchange: ExchangeBase, subject: Subject, values: Sequence[int]
+) -> tuple[list[int], list[int]]:
+    """Return the elementwise minimum and maximum of ``values`` across all ranks.
 
-    Without ``sizes``, this only verifies that the ranks agree on ``subject``.
+    Unlike with :func:`gather_integers`, the messages don't grow with the number of ranks.
     """
+    group = whole_group(exchange.topology, exchange.rank)
+    local = np.array(values, dtype=np.int64)
+    # Negating turns the minimum into a maximum, so a single reduction gives us both.
+    negated_minima, maxima = all_reduce_max(exchange, group, subject, np.stack([-local, local]))
+    return (-negated_minima).tolist(), maxima.tolist()
+
+
+@runs_on_host
+def gather_integers(
+    exchange: ExchangeBase, subject: Subject, values: Sequence[int] = (), group: Group | None = None
+) -> list[list[int]]:
+    """Return every rank's ``values``, which must be non-negative and have the same length.
+
+    Without ``values``, this only checks that the ranks agree on ``subject``.
+    """
+    group = group or whole_group(exchange.topology, exchange.rank)
     # Each rank fills in its own row and leaves the others zero, so the maximum has all rows.
-    shape = (len(group.ranks), len(sizes))
+    shape = (len(group.ranks), len(values))
     table = np.zeros(shape, dtype=np.int64)
-    table[group.position] = sizes
+    table[group.position] = values
     own_row = table[group.position].tolist()
     rows: list[list[int]] = all_reduce_max(exchange, group, subject, table).tolist()
     if rows[group.position] != own_row:
@@ -147,7 +165,7 @@ def transpose_sizes(
 
 @runs_on_host
 def gather_bytes(
-    exchange: ExchangeBase, group: Group, subject: Subject, message: bytes
+    exchange: ExchangeBase, subject: Subject, message: bytes, group: Group | None = None
 ) -> list[bytes]:
     """Return the message of each rank of a group. Their lengths may differ.
 
@@ -155,11 +173,12 @@ def gather_bytes(
         ArgumentError: ``message`` is too long.
         ExchangeError: Another rank has announced a message that is.
     """
+    group = group or whole_group(exchange.topology, exchange.rank)
     operation = subject.operation
     _check_own_length(exchange, operation, message)
-    rows = gather_sizes(exchange, group, subject, [len(message)])
+    rows = gather_integers(exchange, subject, [len(message)], group)
 
-    # The messages are laid end to end. As in gather_sizes, each rank fills in only its own slot.
+    # The messages are laid end to end. As in gather_integers, each rank fills in only its slot.
     slots = []
     total = 0
     for (length,) in rows:
@@ -173,6 +192,15 @@ def gather_bytes(
     combined[own_slot] = _to_array(message)
     combined = all_reduce_max(exchange, group, subject, combined)
     return [combined[slot].tobytes() for slot in slots]
+
+
+def gather_json(exchange: ExchangeBase, subject: Subject, value: object, kind: object) -> list[Any]:
+    """Return every rank's ``value``, after checking with ``records.parse`` that it's a ``kind``."""
+    values = []
+    for rank, message in enumerate(gather_bytes(exchange, subject, json.dumps(value).encode())):
+        what = f"{subject.operation} {at_rank(exchange)}: the message of rank {rank}"
+        values.append(parse(kind, message, what, max_bytes=MAX_MESSAGE_BYTES))
+    return values
 
 
 @runs_on_host

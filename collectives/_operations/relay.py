@@ -18,8 +18,7 @@ from typing import TYPE_CHECKING
 from .._engine.autograd.communicate import communicate
 from .._protocol.plan import Plan, Transfer
 from .._utils.precision import cat
-from ..topology._group import whole_group
-from .host_values import Subject, check_allocation, gather_sizes
+from .host_values import Subject, check_allocation, gather_integers
 from .primitives import resized
 
 if TYPE_CHECKING:
@@ -35,8 +34,7 @@ def relay_gather(exchange: ExchangeBase, name: str, x: Tensor, dst: int | None) 
     """
     rank = exchange.rank
     size = exchange.size
-    group = whole_group(exchange.topology, rank)
-    lengths = [length for (length,) in gather_sizes(exchange, group, Subject(name), [len(x)])]
+    lengths = [length for (length,) in gather_integers(exchange, Subject(name), [len(x)])]
     check_allocation(exchange, name, [resized(x, 0, sum(lengths))], [x.device])
 
     blocks = {rank: x}

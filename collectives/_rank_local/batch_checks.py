@@ -11,9 +11,8 @@ from typing import TYPE_CHECKING
 import numpy as np
 from torch import Tensor
 
-from .._operations.host_values import Subject, gather_sizes
+from .._operations.host_values import Subject, gather_integers
 from .._protocol.plan import find_group
-from .._training.coordination import gather_integers
 from .._training.initial_values import has_dense_values
 from .._utils.reporting import rank_error
 from .._utils.values import checksum, leaves
@@ -38,7 +37,7 @@ def compare_batches(
     own = _batch_checksum(batch, selection)
 
     # The ranks along the axis are those that have the same position among their copies.
-    rows = gather_integers(exchange, "compare_batches", place.copies.position, own)
+    rows = gather_integers(exchange, Subject("compare_batches"), [place.copies.position, own])
     models: defaultdict[int, dict[int, int]] = defaultdict(dict)
     for rank, (position, value) in enumerate(rows):
         if value:
@@ -80,7 +79,7 @@ def compare_evaluation_batches(batch: object, selection: Selection, exchange: Ex
     if selection.axis is not None:
         group = find_group(exchange.topology, exchange.rank, selection.axis, "rank_local")
     own = _batch_checksum(batch, selection)
-    rows = gather_sizes(exchange, group, Subject("compare_evaluation_batches"), [own])
+    rows = gather_integers(exchange, Subject("compare_evaluation_batches"), [own], group)
     if len({value for (value,) in rows if value}) > 1:
         warnings.warn(
             f"rank_local: ranks {list(group.ranks)} got different evaluation batches, but"

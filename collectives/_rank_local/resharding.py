@@ -30,7 +30,7 @@ from typing import TYPE_CHECKING, Any, TypeGuard
 import torch
 from torch import Tensor
 
-from .._training.coordination import gather_json
+from .._operations.host_values import Subject, gather_json
 from .._utils.reporting import rank_error
 from .._utils.torch_internals import state_dict_metadata, with_metadata
 from ..errors import CheckpointError
@@ -90,7 +90,9 @@ class Catalog:
             elif id(x) in local or selection.includes(name):
                 report.append((name, None, []))
         kind = tuple[int, list[tuple[str, int | None, list[int]]]]
-        reports = gather_json(exchange, selection.operation, (self.place.part, report), kind)
+        reports = gather_json(
+            exchange, Subject(selection.operation), (self.place.part, report), kind
+        )
 
         other_sizes: dict[str, list[int]] = {}
         for part, rows in dict(reports).items():

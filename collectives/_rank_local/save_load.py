@@ -12,7 +12,8 @@ from typing import TYPE_CHECKING, Any
 from torch import nn
 from torch.optim import Optimizer
 
-from .._training.coordination import gather_integers, meet_despite_failure, run_on_all_ranks
+from .._operations.host_values import Subject, gather_integers
+from .._training.coordination import meet_despite_failure, run_on_all_ranks
 from .._utils.reporting import rank_error
 from ..errors import CheckpointError
 from .checkpoint_file import agree_on_path, gather_whole, select_own
@@ -55,7 +56,7 @@ def write_checkpoint(
     whole = gather_whole(world, catalog, named, _find_scopes(parts, state))
     finish = partial(write, whole, path)
     run_on_all_ranks(world, "save_checkpoint", finish if world.rank == 0 else dict, CheckpointError)
-    steps = [other for (other,) in gather_integers(world, "save_checkpoint", step)]
+    steps = [other for (other,) in gather_integers(world, Subject("save_checkpoint"), [step])]
     if len(set(steps)) == 1:
         parts.warn_if_drifted()
     elif world.rank == 0:

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from torch import Tensor, nn
 from torch import distributed as dist
 
-from .._training.coordination import gather_json
-from .._training.ddp import abbreviate, named_tensors
-from .._utils.reporting import rank_error
+from .._operations.host_values import Subject, gather_json
+from .._training.ddp import named_tensors
+from .._utils.reporting import abbreviate, rank_error
 from .._utils.torch_internals import (
     ignored_by_ddp,
     is_sharded_by_others,
@@ -147,7 +147,7 @@ class Selection:
         kind = tuple[list[str], str]
         options = []
         missing = {*self.names, *self.dims}
-        for found, option in gather_json(exchange, self.operation, own_report, kind):
+        for found, option in gather_json(exchange, Subject(self.operation), own_report, kind):
             options.append(option)
             missing.difference_update(found)
         if len(set(options)) > 1:

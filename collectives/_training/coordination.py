@@ -8,27 +8,15 @@ from __future__ import annotations
 
 import json
 import zlib
-from contextlib import suppress
-from typing import TYPE_CHECKING, Any, TypeVar
-
-import numpy as np
-from torch import distributed as dist
+from typing import TYPE_CHECKING, TypeVar
 
 from .._network.rendezvous import group_store
-from .._operations.host_values import (
-    MAX_MESSAGE_BYTES,
-    Subject,
-    all_reduce_max,
-    gather_bytes,
-    gather_sizes,
-)
-from .._protocol.records import add_to_counter, parse
+from .._operations.host_values import Subject, gather_integers, gather_json
 from .._runtime.process_group import default_group
 from .._utils.reporting import at_rank
-from ..errors import ContextError, ExchangeError, ExchangeTimeout, MalformedRecord
+from ..errors import ExchangeError, ExchangeTimeout
 from ..exchange import Adapter, Exchange, GroupAdapter
 from ..topology import Ring
-from ..topology._group import whole_group
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -71,42 +59,12 @@ def world_exchange(device: torch.device) -> Exchange:
     return Exchange(Ring, GroupAdapter(default_group, device), name="checks of the adapter")
 
 
-def gather_json(exchange: Exchange, operation: str, value: object, kind: object) -> list[Any]:
-    """Return the ``value`` of each rank.
-
-    Args:
-        exchange: An Exchange over all ranks.
-        operation: The call to name in error messages.
-        value: What this rank contributes.
-        kind: The type that the value of every rank must have, as in ``records.parse``.
-    """
-    group = whole_group(exchange.topology, exchange.rank)
-    messages = gather_bytes(exchange, group, Subject(operation), json.dumps(value).encode())
-    values = []
-    for rank, message in enumerate(messages):
-        what = f"{operation} {at_rank(exchange)}: the message of rank {rank}"
-        values.append(parse(kind, message, what, max_bytes=MAX_MESSAGE_BYTES))
-    return values
-
-
-def gather_integers(exchange: Exchange, operation: str, *values: int) -> list[list[int]]:
-    """Return the non-negative integers of each rank, in half the time of :func:`gather_json`."""
-    group = whole_group(exchange.topology, exchange.rank)
-    return gather_sizes(exchange, group, Subject(operation), values)
-
-
-def max_integers(exchange: Exchange, operation: str, *values: int) -> list[int]:
-    """Return the maximum of each integer over the ranks. The messages do not grow with them."""
-    group = whole_group(exchange.topology, exchange.rank)
-    own = np.array(values, dtype=np.int64)
-    maxima: list[int] = all_reduce_max(exchange, group, Subject(operation), own).tolist()
-    return maxima
-
-
 def is_equal_everywhere(exchange: Exchange, operation: str, value: object) -> bool:
     """Return whether all ranks pass the same JSON value. Only a checksum travels."""
     checksum = zlib.crc32(json.dumps(value).encode())
-    return all(other == [checksum] for other in gather_integers(exchange, operation, checksum))
+    return all(
+        other == [checksum] for other in gather_integers(exchange, Subject(operation), [checksum])
+    )
 
 
 def missing_somewhere(
@@ -116,7 +74,9 @@ def missing_somewhere(
     pairs = sorted(items.items())
     if is_equal_everywhere(exchange, operation, pairs):
         return []
-    by_rank = [set(own) for own in gather_json(exchange, operation, pairs, list[tuple[str, str]])]
+    by_rank = [
+        set(own) for own in gather_json(exchange, Subject(operation), pairs, list[tuple[str, str]])
+    ]
     return sorted(set.union(*by_rank) - set.intersection(*by_rank))
 
 
@@ -129,9 +89,9 @@ def run_on_all_ranks(
     except Exception as error:
         text = f"{type(error).__name__}: {str(error)[:2000]}"
         printable = text.encode(errors="backslashreplace").decode()
-        gather_json(exchange, operation, printable, str | None)
+        gather_json(exchange, Subject(operation), printable, str | None)
         raise
-    for rank, problem in enumerate(gather_json(exchange, operation, None, str | None)):
+    for rank, problem in enumerate(gather_json(exchange, Subject(operation), None, str | None)):
         if problem is not None:
             raise kind(
                 f"rank {rank} raised {problem}\nSo {operation} fails too {at_rank(exchange)}."
@@ -151,7 +111,7 @@ def meet_despite_failure(exchange: Exchange, operation: str) -> None:
     communicator = exchange._endpoint.communicator
     if communicator.connection.failure is None:
         try:
-            gather_integers(exchange, operation)
+            gather_integers(exchange, Subject(operation))
         except ExchangeTimeout:
             raise
         except ExchangeError:
@@ -165,53 +125,9 @@ def meet_despite_failure(exchange: Exchange, operation: str) -> None:
             f" {at_rank(exchange)}. Restart from the last checkpoint."
         )
     communicator.release(f"called {operation} after a failure")
-    gather_integers(exchange, operation)
+    gather_integers(exchange, Subject(operation))
 
 
 def counters(group: ProcessGroup) -> Store:
     """Return a store in which ranks can count each other without waiting for absent ranks."""
     return group_store(group, "counters")
-
-
-class RollCall:
-    """Counts the ranks whose Trainers have an adapter, without waiting for the other ranks.
-
-    A program may create its adapter on only some ranks, and a comparison would wait for the
-    others in vain. So each rank calls :meth:`answer` before a barrier that the framework runs
-    anyway, and :meth:`is_complete` after it. After a further barrier, it calls :meth:`withdraw`.
-
-    Attributes:
-        has_answered: Whether this rank has answered and not withdrawn.
-    """
-
-    def __init__(self) -> None:
-        self.has_answered = False
-
-    def answer(self) -> None:
-        """Count this rank, which must not have answered already.
-
-        Raises:
-            ContextError: If there is no default process group.
-            MalformedRecord: If another program has overwritten the count.
-        """
-        self.has_answered = True
-        self._add(1)
-
-    def is_complete(self) -> bool:
-        """Return whether all ranks of the default process group have answered."""
-        return self.has_answered and self._add(0) >= dist.get_world_size()
-
-    def withdraw(self) -> None:
-        """Take this rank's answer back, if it has given one, so that the next count starts at 0."""
-        if self.has_answered:
-            self.has_answered = False
-            # The run may be ending because the store or the group is gone.
-            with suppress(dist.DistError, MalformedRecord, ContextError):
-                self._add(-1)
-
-    def _add(self, increment: int) -> int:
-        group = default_group()
-        if group is None:
-            raise ContextError("RollCall: expected a default process group, got none")
-        what = f"the count of Trainers that rank {group.rank()} read from the store"
-        return add_to_counter(counters(group), "Trainers", increment, what)

@@ -8,9 +8,10 @@ from typing import TYPE_CHECKING, NamedTuple
 import torch
 from torch import Tensor, nn
 
+from .._utils.reporting import abbreviate
 from .._utils.values import checksum
 from .coordination import is_equal_everywhere, missing_somewhere
-from .ddp import abbreviate, shared_parameters, shared_tensors
+from .ddp import shared_parameters, shared_tensors
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

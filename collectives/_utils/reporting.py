@@ -65,6 +65,14 @@ def rank_error(
     return kind(message)
 
 
+def abbreviate(names: Sequence[str]) -> str:
+    """Return the first few names, for an error message."""
+    shown = ", ".join(names[:4])
+    if len(names) > 4:
+        return f"{shown} and {len(names) - 4} more"
+    return shown
+
+
 def describe_argument(value: object) -> str:
     """Return the shape, dtype and device of a tensor, or the type of any other value."""
     if isinstance(value, Tensor):

@@ -19,10 +19,10 @@ from lightning.pytorch.strategies import DDPStrategy
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
+from adapters._lightning import ddp_guard
 from adapters.lightning import LightningAdapter
 from collectives import Exchange, Mesh, Ring
 from collectives._network import status_probe
-from collectives._training import ddp
 from tests.support import accelerator
 from tests.support.docs import ROOT, blocks
 from tests.support.lightning_runners import make_runtime
@@ -178,7 +178,7 @@ def test_ranks_that_only_send_or_only_receive_are_not_idle(operation: str, rank:
 
     model = make_model(training_step=training_step)
     line = Exchange(Mesh((2,), periodic=False), LightningAdapter(model))
-    with mock.patch.object(ddp, "counters", side_effect=AssertionError):
+    with mock.patch.object(ddp_guard, "counters", side_effect=AssertionError):
         make_trainer().fit(model, loader(rank))
 
 

@@ -38,7 +38,7 @@ from hashlib import sha256
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from ..._protocol.records import encode, malformed, parse, write_record
+from ..._protocol.records import encode, malformed, write_record
 from ..._protocol.transport import (
     MAX_EAGER_BYTES,
     MAX_HEADER_BYTES,
@@ -46,7 +46,7 @@ from ..._protocol.transport import (
     TransportTimeoutError,
 )
 from ..._runtime.settings import same_host_enabled
-from ..._runtime.store import wait_for_keys
+from ..._runtime.store import describe_key, read_records
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Sequence
@@ -533,12 +533,10 @@ class _Connector:
 
         keys = [f"{name}/{rank}" for rank in self._ranks]
         deadline = time.monotonic() + self._timeout
-        wait_for_keys(self._store, keys, deadline, num_pollers=len(keys))
-        values = self._store.multi_get(keys)
-        results = {}
-        for rank, value in zip(self._ranks, values, strict=True):
-            what = self._name_record(name, rank)
-            results[rank] = parse(kind | None, value, what)
+        records = read_records(
+            self._store, keys, kind | None, deadline, rank=self._rank, num_pollers=len(keys)
+        )
+        results = dict(zip(self._ranks, records, strict=True))
         # This rank does not depend on the store to learn of its own failure.
         if result is None or None in results.values():
             raise ConnectionRefusedError
@@ -552,7 +550,7 @@ class _Connector:
             # A name other than a token could lead to a socket of another program of this user.
             is_valid = _TOKEN.fullmatch(endpoint.token) and endpoint.pid > 0
             if not is_valid:
-                what = self._name_record("listen", rank)
+                what = describe_key(f"listen/{rank}", self._rank)
                 raise malformed(what, encode(endpoint), "expected a token and a process ID")
 
     def listen(self, stack: ExitStack) -> _ProcessClaim:
@@ -640,9 +638,6 @@ class _Connector:
         greeting = _GREETING.pack(self._rank, address, self._token.encode())
         sock.send(greeting, socket.MSG_NOSIGNAL)
         self.connections[rank] = _PeerSocket(self._rank, rank, pid, sock)
-
-    def _name_record(self, name: str, rank: int) -> str:
-        return f"the value of '{name}/{rank}' that rank {self._rank} read from the store"
 
 
 def _new_socket() -> socket.socket:

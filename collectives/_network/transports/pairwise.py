@@ -36,7 +36,7 @@ from torch.distributed import Store  # type: ignore[attr-defined]  # not in __al
 from ..._protocol import records
 from ..._protocol.dissemination import dissemination
 from ..._protocol.transport import ConnectionLostError, TransportTimeoutError
-from ..._runtime.store import wait_for_keys
+from ..._runtime.store import describe_key, read_records, wait_for_keys
 from ..._runtime.timeouts import start_daemon
 from ..._utils.torch_internals import new_gloo_backend
 from ...errors import MalformedRecord, PeerLost
@@ -211,12 +211,10 @@ class PairwiseBackend:
 
     def _share_ports(self, store: Store, deadline: float) -> _Directory:
         """Gather the ports on rank 0, which publishes them, compressed to a few bytes per rank."""
-        what = f"the list of ports that rank {self._rank} read from the store"
         records.write_record(store, f"port/{self._rank}", self._own_address)
         if self._rank == 0:
             keys = [f"port/{rank}" for rank in range(self._size)]
-            wait_for_keys(store, keys, deadline, num_pollers=1)
-            listeners = [records.parse(SocketAddress, x, what) for x in store.multi_get(keys)]
+            listeners = read_records(store, keys, SocketAddress, deadline, rank=0, num_pollers=1)
             directory = _Directory(secrets.token_hex(16), listeners)
             store.set("ports", zlib.compress(records.encode(directory)))  # type: ignore[arg-type]
             return directory
@@ -225,6 +223,7 @@ class PairwiseBackend:
         data = store.get("ports")
         with suppress(zlib.error):  # parse() reports data that isn't compressed.
             data = zlib.decompressobj().decompress(data, _MAX_DIRECTORY_BYTES)
+        what = describe_key("ports", self._rank)
         directory = records.parse(_Directory, data, what, max_bytes=_MAX_DIRECTORY_BYTES)
         if len(directory.listeners) != self._size:
             raise records.malformed(what, data, f"expected {self._size} ports")

@@ -26,8 +26,9 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, NamedTuple
 
 from ..._protocol.description import format_ranks
-from ..._protocol.records import parse, write_record
+from ..._protocol.records import write_record
 from ..._protocol.transport import memory_of
+from ..._runtime.store import read_records
 from ..._runtime.timeouts import start_daemon
 from .address import one_host_address
 from .gloo import PROBE_TAG
@@ -328,8 +329,9 @@ def _connect_all(store: Store, rank: int, size: int, deadline: float) -> dict[in
     family = family_of(address)
 
     def ports_of(peer: int) -> _Ports:
-        store.wait([str(peer)], timedelta(seconds=_remaining(deadline, [peer])))
-        return parse(_Ports, store.get(str(peer)), f"the ports of rank {peer}")
+        keys = [f"ports/{peer}"]
+        ports: _Ports = read_records(store, keys, _Ports, deadline, rank=rank, num_pollers=size)[0]
+        return ports
 
     listener = socket.create_server((address, 0), family=family, backlog=socket.SOMAXCONN)
     with listener, ExitStack() as on_failure:
@@ -337,7 +339,7 @@ def _connect_all(store: Store, rank: int, size: int, deadline: float) -> dict[in
         for sock in sockets.values():
             sock.bind((address, 0))
         outgoing = [sock.getsockname()[1] for sock in sockets.values()]
-        write_record(store, str(rank), _Ports(listener.getsockname()[1], outgoing))
+        write_record(store, f"ports/{rank}", _Ports(listener.getsockname()[1], outgoing))
 
         missing = {(address, ports_of(peer).outgoing[rank]): peer for peer in range(rank + 1, size)}
         while missing:

@@ -22,7 +22,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from enum import Enum, auto
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor, nn
@@ -38,7 +38,6 @@ from .._core import (
     upcast,
 )
 from ..conversion import Attachment
-from ..overrides import Override
 from ..sharded import ShardedTensor, full_tensor
 from ..sharded.generators import seed_shard
 from ..sharded.local import assemble, linear_map, localize
@@ -59,27 +58,16 @@ from .compiling import compile_only_callees, skip_deprecation_wrapper
 from .kernels import has_sharded_argument
 from .masks import LazyMask, MaskRecipe
 from .routers import recorded_router_logits, records_router_logits, router_layout
+from .state import ProbedForward
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from ..arguments import CallArguments
     from ..sharded.layout import Layout, Split
-    from .state import TextConversion
+    from .state import TextConversion, TokenArguments
 
 _logger = logging.getLogger(__name__)
-
-
-class TokenArguments(NamedTuple):
-    """The names of the arguments that depended on the tokens when the probe tested a module.
-
-    Attributes:
-        rows: Those with one row per token, such as "hidden_states" and "position_embeddings".
-        masks: Those that were a ``LazyMask``.
-    """
-
-    rows: frozenset[str]
-    masks: frozenset[str]
 
 
 class Obstacle(Enum):
@@ -103,12 +91,11 @@ class Obstacle(Enum):
     USER_CODE = auto()
 
 
-class LayerForward(Override, Attachment):
+class LayerForward(ProbedForward, Attachment):
     """Replaces ``forward`` of a layer, or of a block directly inside one.
 
     Attributes:
         path: The name of the module within the text model.
-        token_arguments: What the probe has tested, or None if the module has not passed it.
     """
 
     conversion: TextConversion
@@ -117,7 +104,6 @@ class LayerForward(Override, Attachment):
         super().__init__(module, "forward")
         conversion.add_attachment(self)
         self.path = path
-        self.token_arguments: TokenArguments | None = None
 
     @inline_or_skip
     def __call__(self, *args: Any, **kwargs: Any) -> Any:

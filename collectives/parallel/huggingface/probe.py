@@ -29,9 +29,8 @@ from ..arguments import Parameters
 from ..torch_internals import preserve_fsdp_forward_order
 from .allowlist import user_hooks
 from .attention import AttentionCall, LocalMask, Projections
-from .layers import LayerForward, TokenArguments
 from .masks import LazyMask
-from .state import running
+from .state import ProbedForward, TokenArguments, running
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -117,7 +116,7 @@ class _Examiner:
 
     def examine(
         self,
-        forward: LayerForward,
+        forward: ProbedForward,
         _module: nn.Module,
         args: tuple[object, ...],
         kwargs: dict[str, object],
@@ -158,7 +157,7 @@ class _Examiner:
                 rows.add(name)
         return TokenArguments(rows=frozenset(rows), masks=frozenset(masks))
 
-    def _may_mix_in_other_calls(self, forward: LayerForward, arguments: TokenArguments) -> bool:
+    def _may_mix_in_other_calls(self, forward: ProbedForward, arguments: TokenArguments) -> bool:
         """Recognize what a test of a few tokens in evaluation mode cannot show."""
         modules = list(forward.module.modules())
         if any(isinstance(module, nn.BatchNorm1d | nn.SyncBatchNorm) for module in modules):
@@ -171,13 +170,13 @@ class _Examiner:
             return True
         return any(_depends_on_length(module) for module in modules)
 
-    def _is_independent(self, forward: LayerForward, arguments: CallArguments) -> bool:
+    def _is_independent(self, forward: ProbedForward, arguments: CallArguments) -> bool:
         """Test that only attention mixes tokens, and that nothing depends on their place."""
         if self._spreads_nan(forward, arguments):
             return False
         return self._ignores_places(forward, arguments)
 
-    def _spreads_nan(self, forward: LayerForward, arguments: CallArguments) -> bool:
+    def _spreads_nan(self, forward: ProbedForward, arguments: CallArguments) -> bool:
         """Return whether one token affects another.
 
         NaN needs no tolerance, so this also works in bf16 and through zero-initialized weights.
@@ -196,7 +195,7 @@ class _Examiner:
                 return True
         return False
 
-    def _ignores_places(self, forward: LayerForward, arguments: CallArguments) -> bool:
+    def _ignores_places(self, forward: ProbedForward, arguments: CallArguments) -> bool:
         """Return whether a token gives the same result at another place of a shorter sequence."""
         half = self._seq_len // 2
 
@@ -216,7 +215,7 @@ class _Examiner:
         return True
 
     def _run(
-        self, forward: LayerForward, arguments: CallArguments, change: TokenChange, rows: int
+        self, forward: ProbedForward, arguments: CallArguments, change: TokenChange, rows: int
     ) -> list[Tensor]:
         """Run a module with changed arguments, and let each token attend only to itself.
 

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import threading
-from typing import TYPE_CHECKING, Literal, cast
+from typing import TYPE_CHECKING, Literal, NamedTuple, cast
 
 from .._core import disable_compile
+from ..overrides import Override
 from ..sequence import SequenceConversion
 from .compiling import intercept_checkpoint, restore_checkpoint
 from .trl_head import intercept_trl_head
@@ -18,9 +19,30 @@ if TYPE_CHECKING:
 
     from ... import Exchange
     from ..axes import Axis
-    from .layers import LayerForward
 
 Method = Literal["auto", "ring", "ulysses"]
+
+
+class TokenArguments(NamedTuple):
+    """The names of the arguments that depended on the tokens when the probe tested a module.
+
+    Attributes:
+        rows: Those with one row per token, such as "hidden_states" and "position_embeddings".
+        masks: Those that were a ``LazyMask``.
+    """
+
+    rows: frozenset[str]
+    masks: frozenset[str]
+
+
+class ProbedForward(Override):
+    """An override of a module's ``forward`` that stores the result of probing that module.
+
+    Attributes:
+        token_arguments: What the probe tested, or None if the module didn't pass.
+    """
+
+    token_arguments: TokenArguments | None = None
 
 
 class TextConversion(SequenceConversion):
@@ -43,8 +65,8 @@ class TextConversion(SequenceConversion):
     ) -> None:
         super().__init__(model, exchange, axes)
         self.method = method
-        self.layers: list[LayerForward] = []
-        self.sublayers: list[LayerForward] = []
+        self.layers: list[ProbedForward] = []
+        self.sublayers: list[ProbedForward] = []
         self.probed_structure: list[str] = []
         self.has_labels = False
         self.inner_outputs: frozenset[str] = frozenset()

@@ -253,8 +253,8 @@ def test_strangers_neither_get_in_nor_fail_the_job(
 ) -> None:
     with ThreadPoolExecutor() as pool, ExitStack() as sockets:
         first = pool.submit(connect, 0, 2)
-        store.wait(["0"], TIMEOUT)
-        address = "127.0.0.1", parse(tcp._Ports, store.get("0"), "the ports").listening
+        store.wait(["ports/0"], TIMEOUT)
+        address = "127.0.0.1", parse(tcp._Ports, store.get("ports/0"), "the ports").listening
         strangers = []
         for _ in range(count):
             stranger = sockets.enter_context(socket.create_connection(address, SECONDS))
@@ -288,7 +288,7 @@ def test_ranks_listen_only_on_loopback_and_only_until_they_have_connected(
 
 def test_wait_for_a_rank_that_never_connects_ends_and_names_it(store: Store) -> None:
     threads = set(threading.enumerate())
-    write_record(store, "1", tcp._Ports(listening=1, outgoing=[1]))
+    write_record(store, "ports/1", tcp._Ports(listening=1, outgoing=[1]))
     with pytest.raises(TimeoutError, match="rank 1 did not connect"):
         LoopbackBackend(store, 0, 2, timeout=0.2)
     assert set(threading.enumerate()) <= threads

@@ -17,8 +17,7 @@ from collectives.parallel import (
     context_parallel,
 )
 from collectives.parallel.conversion import find_conversions
-from collectives.parallel.huggingface.layers import TokenArguments
-from collectives.parallel.huggingface.state import TextConversion
+from collectives.parallel.huggingface.state import TextConversion, TokenArguments
 from collectives.testing import simulate
 from tests.support.context_jobs import (
     BATCHES,

@@ -1,0 +1,231 @@
+"""Keeps DDP from hanging when a rank's loss uses only some of the parameters, or none of them."""
+
+from __future__ import annotations
+
+import secrets
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch import Tensor
+from torch.autograd.graph import get_gradient_edge
+
+from collectives._engine.autograd.join import is_constant
+from collectives._operations.host_values import Subject, gather_json
+from collectives._protocol.records import add_to_counter, read_counter
+from collectives._training.coordination import counters
+from collectives._training.ddp import check_same_tensors, shared_parameters
+from collectives._utils.reporting import RankAndSize, abbreviate, at_rank, rank_error
+from collectives._utils.torch_internals import rebuild_ddp_buckets, uses_ddp_reducer
+from collectives.errors import ContextError
+
+if TYPE_CHECKING:
+    from collections.abc import Container, Sequence
+
+    from torch.nn.parallel import DistributedDataParallel
+
+    from collectives import Exchange
+
+# One counter in the store holds two counts. With 3 idle ranks, of which 1 has gradients from an
+# earlier pass, it is 3 + 1 * _ACCUMULATED.
+_ACCUMULATED = 2**32
+
+
+class DDPGuard:
+    """Watches which gradients reach DDP, because the other ranks wait for this rank's share.
+
+    DDP starts its all-reduce from the hooks of the parameters. If a rank's loss reaches no
+    parameter, this class starts the all-reduce instead. If the loss reaches only some parameters,
+    DDP can never finish without ``find_unused_parameters``, so this class raises.
+
+    A rank is *idle* if its backward pass reaches no parameter, or if its loss is a constant and the
+    joined exchanges give its parameters only ``None``. If all ranks are idle, this class removes
+    the zeros that DDP writes. An idle rank makes requests to the store, which a healthy step must
+    avoid. So neither a constant loss nor ``None`` gradients alone make a rank idle: a rank that
+    only sends always has a constant loss, and a rank that only receives always gets ``None``.
+
+    Construct the guard right after DDP, and call :meth:`start` on all ranks. A loop then runs::
+
+        guard.start_backward(loss)
+        loss.backward()
+        guard.finish_backward(on_all_ranks=True)
+        guard.end_step()
+        optimizer.step()
+    """
+
+    def __init__(self, ddp: DistributedDataParallel) -> None:
+        self._has_seen_gradient = False
+        self._ddp = ddp
+        self._where = RankAndSize(ddp.process_group.rank(), ddp.process_group.size())
+        self._shared = shared_parameters(ddp.module)
+        self._parameters = {name: x for name, x in self._shared.items() if x.requires_grad}
+        self._all_parameters = set(ddp.parameters())
+        self._reached: set[str] = set()
+        # The node of the loss, for as long as no gradient has shown that this rank is not idle.
+        self._suspects: list[object] = []
+        self._run = ""
+        self._counter_name = (
+            f"backward {at_rank(self._where)}: the count of idle ranks in the store"
+        )
+        self._has_reduced_nothing = False  # No rank had a gradient in the latest reduction.
+        self._splits_backward = False  # Gradients have come after such a reduction.
+        self._must_complete = False  # DDP expects a gradient for each parameter in this step.
+        self._reductions = 0
+        self._previous_key: str | None = None
+        self._handles = []
+        for name, parameter in self._parameters.items():
+            accumulator = get_gradient_edge(parameter).node  # DDP keeps this node alive.
+            self._handles.append(accumulator.register_prehook(partial(self._record, name)))
+
+    def start(self, exchange: Exchange) -> None:
+        """Raise unless DDP has found the same parameters on all ranks."""
+        check_same_tensors(self._shared, exchange)
+        # The keys in the store start with rank 0's token, so earlier runs' keys do not count.
+        self._run = gather_json(exchange, Subject("start_training"), secrets.token_hex(8), str)[0]
+
+    def _record(self, name: str, gradients: tuple[Tensor | None]) -> None:
+        self._reached.add(name)
+        if gradients[0] is not None:
+            self._has_seen_gradient = True
+            self._suspects = []
+        elif len(self._reached) == len(self._parameters) and self._may_be_idle():
+            self._count_as_idle()  # DDP's own hook runs next, and completes the reduction.
+        if self._has_reduced_nothing:
+            # The gradients come in a second pass after all, as with a gradient cache. DDP's own
+            # hook runs next, and would ignore them.
+            self._has_reduced_nothing = False
+            self._splits_backward = True
+            self._ddp.reducer.prepare_for_backward([])
+
+    def has_gradient(self) -> bool:
+        """Return whether a backward pass of this rank has given any parameter a gradient.
+
+        Unlike a look at ``grad``, this ignores what DDP has written there.
+        """
+        module = self._ddp.module
+        ignored = set(module.parameters()) - set(shared_parameters(module).values())
+        return self._has_seen_gradient or any(x.grad is not None for x in ignored)
+
+    def start_backward(self, loss: Tensor) -> None:
+        """Forget the previous backward pass, and prepare for the pass of ``loss``."""
+        self._reached.clear()
+        self._has_reduced_nothing = False
+        writes_zeros = self._reduces() and not self._ddp.find_unused_parameters
+        self._suspects = [loss.grad_fn] if writes_zeros else []
+
+    def _may_be_idle(self) -> bool:
+        """Return whether no gradient has come, and the loss is a constant. This walks its graph."""
+        return bool(self._suspects) and is_constant(self._suspects, self._all_parameters)
+
+    def finish_backward(self, *, on_all_ranks: bool) -> None:
+        """Take part in DDP's reduction if this rank's backward pass has not.
+
+        Args:
+            on_all_ranks: Whether the other ranks are known to have run a backward pass too.
+        """
+        is_idle = self._may_be_idle() if self._reached else not self._splits_backward
+        self._suspects = []
+        self._must_complete = self._reduces()
+        if self._must_complete and (self._reached or on_all_ranks):
+            if is_idle:
+                self._reduce_without_gradients()
+                self._reached.clear()
+            self._reductions += 1
+
+    def _reduces(self) -> bool:
+        return self._ddp.require_backward_grad_sync and uses_ddp_reducer(self._ddp)
+
+    def end_step(self) -> None:
+        """Call this before the gradients are used, after which no further pass can add to them."""
+        self.check_complete()
+        self._must_complete = False
+        self._has_reduced_nothing = False
+
+    def check_complete(self) -> None:
+        """Raise if DDP still waits for some gradients."""
+        is_partial = 0 < len(self._reached) < len(self._parameters)
+        if not self._must_complete or not is_partial or self._ddp.find_unused_parameters:
+            return
+        unused = [name for name in self._parameters if name not in self._reached]
+        # Complete DDP's all-reduce first. Otherwise, the ranks that have used these parameters
+        # would wait there, and never learn of this error.
+        self._run_hooks([self._parameters[name] for name in unused])
+        raise rank_error(
+            self._where,
+            "backward",
+            f"the loss did not use the parameters {abbreviate(unused)}, but DDP waits for their"
+            " gradients",
+            'pass strategy="ddp_find_unused_parameters_true" to the Trainer or, if you pass a'
+            " strategy object, find_unused_parameters=True to that",
+            kind=ContextError,
+        )
+
+    def _reduce_without_gradients(self) -> None:
+        """Enter the reduction, and undo it if it turns out that no rank needed it.
+
+        The other ranks cannot be asked beforehand, since they may be waiting in the all-reduce. So
+        the ranks without gradients count each other in the store.
+        """
+        parameters = self._trained_parameters()
+        if not parameters:
+            return
+        remaining = self._trained_parameters(without=self._reached)
+        if remaining:
+            self._count_as_idle()
+            self._run_hooks(remaining)
+        device = parameters[0].device
+        if device.type != "cpu":  # The count is final only once the all-reduce has ended.
+            torch.accelerator.current_stream(device).synchronize()
+        store = counters(self._ddp.process_group)
+        count = read_counter(store, self._key, self._counter_name)
+        with_accumulated, idle_ranks = divmod(count, _ACCUMULATED)
+        if idle_ranks == self._where.size:
+            self._has_reduced_nothing = True
+            rebuild_ddp_buckets(self._ddp)
+            if with_accumulated == 0:
+                for parameter in parameters:
+                    parameter.grad = None  # DDP has written zeros, on which Adam would step.
+        if self._previous_key is not None:
+            store.delete_key(self._previous_key)
+        self._previous_key = self._key
+
+    def _count_as_idle(self) -> None:
+        """Add this rank to the count, which must precede its last all-reduce of the pass."""
+        store = counters(self._ddp.process_group)
+        has_accumulated = any(x.grad is not None for x in self._trained_parameters())
+        add_to_counter(store, self._key, 1 + _ACCUMULATED * has_accumulated, self._counter_name)
+
+    @property
+    def _key(self) -> str:
+        return f"{self._run}/{self._reductions}"
+
+    def _trained_parameters(self, without: Container[str] = ()) -> list[Tensor]:
+        return [
+            x for name, x in self._parameters.items() if x.requires_grad and name not in without
+        ]
+
+    def _run_hooks(self, parameters: Sequence[Tensor]) -> None:
+        with torch.enable_grad():
+            output = _NoGradient.apply(*parameters)  # type: ignore[no-untyped-call]
+        if self._ddp.find_unused_parameters:
+            # After the forward pass, DDP had marked all parameters as unused.
+            self._ddp.reducer.prepare_for_backward([output])
+        if output.requires_grad:
+            output.backward()
+
+    def close(self) -> None:
+        """Remove the hooks."""
+        for handle in self._handles:
+            handle.remove()
+
+
+class _NoGradient(torch.autograd.Function):
+    """Depends on parameters, but gives them no gradient."""
+
+    @staticmethod
+    def forward(_ctx: Any, *parameters: Tensor) -> Tensor:
+        return torch.zeros((), device=parameters[0].device)
+
+    @staticmethod
+    def backward(ctx: Any, _gradient: Tensor) -> tuple[None, ...]:
+        return (None,) * len(ctx.needs_input_grad)
