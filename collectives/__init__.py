@@ -60,7 +60,7 @@ from ._data.sampler import distributed_sampler
 from ._operations.p2p import Received
 from ._operations.pytrees.pending import Pending
 from ._rank_local.checkpoint_file import read_checkpoint
-from ._rank_local.parameters import LocalParts, independent_replicas, rank_local
+from ._rank_local.parameters import RankLocalParameters, independent_replicas, rank_local
 from ._runtime.context import Context
 from ._training.tracker import Tracker
 from .exchange import Adapter, Exchange
@@ -71,9 +71,9 @@ __all__ = [
     "Context",
     "Exchange",
     "Graph",
-    "LocalParts",
     "Mesh",
     "Pending",
+    "RankLocalParameters",
     "Received",
     "Ring",
     "Schedule",

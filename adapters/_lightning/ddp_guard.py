@@ -11,7 +11,7 @@ from torch import Tensor
 from torch.autograd.graph import get_gradient_edge
 
 from collectives._engine.autograd.join import is_constant
-from collectives._operations.host_values import Subject, gather_json
+from collectives._operations.host_values import CallKey, gather_json
 from collectives._protocol.records import add_to_counter, read_counter
 from collectives._training.coordination import counters
 from collectives._training.ddp import check_same_tensors, shared_parameters
@@ -81,7 +81,7 @@ class DDPGuard:
         """Raise unless DDP has found the same parameters on all ranks."""
         check_same_tensors(self._shared, exchange)
         # The keys in the store start with rank 0's token, so earlier runs' keys do not count.
-        self._run = gather_json(exchange, Subject("start_training"), secrets.token_hex(8), str)[0]
+        self._run = gather_json(exchange, CallKey("start_training"), secrets.token_hex(8), str)[0]
 
     def _record(self, name: str, gradients: tuple[Tensor | None]) -> None:
         self._reached.add(name)

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from torch.nn.parallel import DistributedDataParallel
 
-from collectives import LocalParts
+from collectives import RankLocalParameters
 from collectives._rank_local.save_load import read_own_checkpoint, write_checkpoint
 from collectives._rank_local.state import find_parts
 from collectives._training.ddp import needs_ddp
@@ -89,7 +89,7 @@ class RankLocalMixin(PartsMixin):
             return super().clip_gradients_norm(module, optimizer, *args, **options)
         self.precision.unscale_gradients(optimizer)
         parameters = self.precision.main_params(optimizer)
-        return LocalParts(parts).clip_grad_norm_(parameters, *args, **options)
+        return RankLocalParameters(parts).clip_grad_norm_(parameters, *args, **options)
 
     def save_checkpoint(
         self,

@@ -12,7 +12,7 @@ import warnings
 from typing import TYPE_CHECKING, Any
 
 from collectives._data.even_steps import pads_with_none
-from collectives._operations.host_values import Subject, min_and_max
+from collectives._operations.host_values import CallKey, min_and_max
 from collectives._utils.reporting import rank_error
 
 from .trainer_state import flatten_loaders, is_plain_loader
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from .type_hints import Trainer
 
 _UNKNOWN = 0  # This stands for the length of a loader without len().
-_REMEDY = "return even_steps(loader, self.exchange) from train_dataloader()"
+_HINT = "return even_steps(loader, self.exchange) from train_dataloader()"
 
 
 class EvenBatches:
@@ -87,7 +87,7 @@ class EvenBatches:
         is_exact = all(map(is_plain_loader, flatten_loaders(trainer.train_dataloader)))
         batch = (trainer.current_epoch, trainer.fit_loop.batch_idx)
         own = (length, is_exact, is_padding, *batch, is_last, trainer.accumulate_grad_batches)
-        minima, maxima = min_and_max(self._world, Subject("count_batches"), own)
+        minima, maxima = min_and_max(self._world, CallKey("count_batches"), own)
         shortest, all_are_exact, all_are_padding, *lowest_position = minima
         longest, _, any_is_padding, *highest_position = maxima
         self.has_parted = lowest_position != highest_position
@@ -120,7 +120,7 @@ class EvenBatches:
             warnings.warn(
                 f"fit: {difference}. The Trainer will hang unless all stop after the same step, and"
                 " none communicates or saves at the end of its own epoch. A scheduler that counts"
-                f" epochs makes their weights differ. To keep the ranks together, {_REMEDY}",
+                f" epochs makes their weights differ. To keep the ranks together, {_HINT}",
                 stacklevel=1,
             )
 

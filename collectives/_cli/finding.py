@@ -9,5 +9,5 @@ class Finding(NamedTuple):
     """A diagnostic message with its remedy. With ``problem=False``, it is only a warning."""
 
     message: str
-    remedy: str
+    hint: str
     problem: bool = True

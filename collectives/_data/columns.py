@@ -284,8 +284,8 @@ def _checked_tensors(leaf: Any, name: str, exchange: Exchange) -> list[Tensor]:
         ) from None
     tensors = flatten(leaf, exchange, NAME).tensors
     if any(is_instance(x, "ShardedTensor") for x in tensors):
-        remedy = "call collectives.parallel.full_tensor on the output before you append it"
-        raise SampleError(f"{name} has a ShardedTensor", remedy)
+        hint = "call collectives.parallel.full_tensor on the output before you append it"
+        raise SampleError(f"{name} has a ShardedTensor", hint)
     return [checked(exchange._endpoint.communicator, NAME, x) for x in tensors]
 
 

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NoReturn, TypeVar, overlo
 from torch.utils.data import DataLoader, IterableDataset
 
 from .._engine.endpoint import Endpoint
-from .._operations.host_values import Subject, min_and_max
+from .._operations.host_values import CallKey, min_and_max
 from .._utils.compiler import disable_compile
 from .._utils.duck_typing import is_instance
 from .._utils.reporting import rank_error
@@ -282,9 +282,9 @@ class _EvenSteps:
         exchange = self._exchange
         # An earlier failure must not get the advice below.
         exchange._endpoint.communicator.check_ready()
-        subject = Subject("even_steps", format_arguments(when=self._when, topic=topic))
+        call_key = CallKey("even_steps", format_arguments(when=self._when, topic=topic))
         try:
-            minima, maxima = min_and_max(exchange, subject, [count, self._inexact])
+            minima, maxima = min_and_max(exchange, call_key, [count, self._inexact])
         except ExchangeError as error:
             error.args = (
                 f"{error}\nAll ranks must enter an even_steps loop together and leave it at the"

@@ -27,7 +27,7 @@ import torch
 from torch import Tensor
 
 from .._operations.collective_call import CollectiveCall
-from .._operations.host_values import Subject, gather_bytes
+from .._operations.host_values import CallKey, gather_bytes
 from .._operations.pytrees.discovery import decode_tree, decode_values, encode_tree, encode_values
 from .._operations.pytrees.flatten import unflatten
 from .._operations.pytrees.send import flatten_checked
@@ -203,8 +203,8 @@ def gather_samples(
         problem = f"cannot read the arguments: {type(error).__name__}: {error}"
         manifest = _SampleManifest(error=(problem, ""))
 
-    subject = Subject(NAME, format_arguments(keep=keep, dst=dst))
-    messages = gather_bytes(exchange, subject, _encode_manifest(manifest))
+    call_key = CallKey(NAME, format_arguments(keep=keep, dst=dst))
+    messages = gather_bytes(exchange, call_key, _encode_manifest(manifest))
     manifests = [_decode_manifest(message, exchange) for message in messages]
     try:
         _check_manifests(manifests)
@@ -336,8 +336,8 @@ def _check_manifests(manifests: list[_SampleManifest]) -> None:
     first = manifests[0]
     for rank, other in enumerate(manifests):
         if other.error is not None:
-            problem, remedy = other.error
-            raise SampleError(f"on rank {rank}, {problem}", remedy)
+            problem, hint = other.error
+            raise SampleError(f"on rank {rank}, {problem}", hint)
         if other.dataset != first.dataset:
             raise SampleError(
                 f"the datasets differ: rank 0 has {first.dataset}, but rank {rank} has"
@@ -360,14 +360,14 @@ def _check_manifests(manifests: list[_SampleManifest]) -> None:
     if sorted(parts) == list(range(num_replicas)):
         return
     problem = f"expected each rank of {first.split} once, got {parts!s:.80}"
-    remedy = "pass an Exchange over the ranks that divide the dataset"
+    hint = "pass an Exchange over the ranks that divide the dataset"
     if len(manifests) < num_replicas:  # With ids=, the missing samples would go unnoticed.
         raise SampleError(
             f"{problem}, so samples are missing",
-            f"{remedy}, and start all {num_replicas} of them. Under SLURM, --ntasks-per-node must"
+            f"{hint}, and start all {num_replicas} of them. Under SLURM, --ntasks-per-node must"
             " equal devices=",
         )
-    raise SampleError(problem, f"{remedy}, or {PASS_IDS}")
+    raise SampleError(problem, f"{hint}, or {PASS_IDS}")
 
 
 def _find_structure(manifests: list[_SampleManifest]) -> tuple[Mapping[str, Form], Any]:
@@ -393,7 +393,7 @@ def _gather_ids(own: Vector, manifests: list[_SampleManifest], exchange: Exchang
     """Concatenate the ids of all ranks."""
     if all(manifest.has_int64_ids for manifest in manifests):
         return _gather_tensor(torch.from_numpy(own), exchange, dst=None).numpy()
-    lines = _gather_lines(json.dumps(own.tolist()).encode(), exchange, dst=None)
+    lines = _gather_json_lines(json.dumps(own.tolist()).encode(), exchange, dst=None)
     ids = [key for line in lines for key in json.loads(line)]
     examples = {type(key): key for key in ids}
     if len(examples) > 1:
@@ -475,7 +475,7 @@ def _gather_tensor(rows: Tensor, exchange: Exchange, dst: int | None) -> Tensor:
     return relay_gather(exchange, NAME, rows, dst)
 
 
-def _gather_lines(own: bytes, exchange: Exchange, dst: int | None) -> list[bytes]:
+def _gather_json_lines(own: bytes, exchange: Exchange, dst: int | None) -> list[bytes]:
     """Return the JSON of each rank, which has no line break. In a tensor, it may have any size."""
     own_bytes = torch.frombuffer(bytearray(own + b"\n"), dtype=torch.uint8)
     return _gather_tensor(own_bytes, exchange, dst).numpy().tobytes().splitlines()
@@ -485,7 +485,7 @@ def _gather_list(own_rows: list[Any], exchange: Exchange, dst: int | None) -> li
     """Concatenate the values or records of all ranks."""
     packed = pack(own_rows)
     own = flatten_checked(exchange, NAME, packed)
-    lines = _gather_lines(encode_tree(packed, own), exchange, dst)
+    lines = _gather_json_lines(encode_tree(packed, own), exchange, dst)
     trees = [decode_tree(exchange, NAME, line, placeholder=own.spec) for line in lines]
     tensors = _gather_packed(own.tensors, trees, exchange, dst)
     rows = []

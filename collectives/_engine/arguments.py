@@ -169,8 +169,8 @@ def check_copies(
     sources = [receive.peer for receive in plan.receives]
     if sources.count(where.rank) != len(copies):
         problem = "the plan receives from this rank itself without a matching send"
-        remedy = "give each such receive its own channel, and a send on that channel"
-        raise rank_error(where, plan.operation, problem, remedy)
+        hint = "give each such receive its own channel, and a send on that channel"
+        raise rank_error(where, plan.operation, problem, hint)
     for i, j in copies:
         if sent[i] != expected[j]:
             raise rank_error(

@@ -24,7 +24,7 @@ import time
 from functools import partial
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
-from .._protocol.diagnosis import LONGER_TIMEOUT, remedy_for_absence
+from .._protocol.diagnosis import LONGER_TIMEOUT, hint_for_missing_rank
 from .._protocol.records import encode, parse, shorten
 from .._protocol.transport import ConnectionLostError, TransportTimeoutError
 from .._runtime.settings import silent_seconds, stall_seconds
@@ -390,7 +390,7 @@ class Heartbeat:
             waited,
             wait.timeout,
             wait.label,
-            _remedy(wait, straggler),
+            _hint(wait, straggler),
         )
 
     def find_cause(self, error: Exception, wait: Wait | None) -> Cause:
@@ -418,10 +418,10 @@ class Heartbeat:
     def _explain_timeout(self, wait: Wait) -> Cause:
         """Return the cause for a wait that has timed out. It is raised as ``ExchangeTimeout``."""
         straggler = self._wait_for_straggler(wait)
-        remedy = _remedy(wait, straggler)
+        hint = _hint(wait, straggler)
         text = (
             f"rank {self._rank} got no response from rank {wait.peer} within {wait.timeout:g} s;"
-            f" {straggler.text}.\n{remedy} {LONGER_TIMEOUT}"
+            f" {straggler.text}.\n{hint} {LONGER_TIMEOUT}"
         )
         return Cause(
             "ExchangeTimeout",
@@ -566,7 +566,7 @@ def _first_warning(straggler: Straggler) -> float:
     return WARN_AFTER
 
 
-def _remedy(wait: Wait, straggler: Straggler) -> str:
+def _hint(wait: Wait, straggler: Straggler) -> str:
     """Return the advice for a warning or a timeout, in case the straggler is not only slow."""
     if straggler.state == "unreachable":
         return (
@@ -581,10 +581,10 @@ def _remedy(wait: Wait, straggler: Straggler) -> str:
     if wait.payload:
         return "Check the logs of that rank."
     label = wait.label
-    remedy = remedy_for_absence(label.description, label.moment)
+    hint = hint_for_missing_rank(label.description, label.moment)
     if label.description.is_backward:
         # Unless it has left, the peer may just as well be stuck before its backward pass.
         stuck = "Check whether that rank is blocked in a call that only some ranks make."
         # The more likely cause comes first. With unjoined exchanges, that is a missing join.
-        remedy = f"{remedy} {stuck}" if label.moment.unjoined else f"{stuck} {remedy}"
-    return remedy
+        hint = f"{hint} {stuck}" if label.moment.unjoined else f"{stuck} {hint}"
+    return hint

@@ -38,7 +38,7 @@ from functools import partial
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from .._protocol.description import digest, format_ranks
-from .._protocol.diagnosis import Diagnosis, Side, diagnose, remedy_for_absence
+from .._protocol.diagnosis import Diagnosis, Side, diagnose, hint_for_missing_rank
 from .._protocol.records import (
     add_to_counter,
     malformed,
@@ -454,10 +454,10 @@ def _describe_cycle(cycle: list[PublishedStatus]) -> str:
     diagnosis = _diagnose_cycle(cycle)
     if diagnosis is None:
         own_status = cycle[0].status
-        remedy = remedy_for_absence(own_status.description, own_status.moment)
-        text = f"{waiting}.\n{remedy}"
+        hint = hint_for_missing_rank(own_status.description, own_status.moment)
+        text = f"{waiting}.\n{hint}"
     else:
-        text = f"{diagnosis.problem}.\n{diagnosis.remedy}\n    {waiting}:"
+        text = f"{diagnosis.problem}.\n{diagnosis.hint}\n    {waiting}:"
     for rank, status in cycle[:_MAX_LISTED]:
         text += f"\n    rank {rank} waits for rank {status.peer} in {status.exchange}"
     return text

@@ -4,7 +4,7 @@ The values are sent in CPU tensors, outside autograd, so reading them never sync
 
 :func:`all_reduce_max` takes a logarithmic number of rounds, and :func:`min_and_max` and the three
 ``gather_*`` functions are built on it. They involve every rank unless you pass a ``group``. Each
-call also sends its :class:`Subject`, so ranks that pass different options raise a mismatch.
+call also sends its :class:`CallKey`, so ranks that pass different options raise a mismatch.
 :func:`transpose_sizes` is the all-to-all counterpart, and :func:`send_bytes` is for neighbors.
 """
 
@@ -28,7 +28,7 @@ from .._utils.reporting import at_rank, rank_error
 from .._utils.torch_internals import disable_transforms
 from .._utils.values import Arguments, format_call
 from ..errors import ExchangeError
-from ..topology._group import whole_group
+from ..topology._group import full_group
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -48,7 +48,7 @@ _MAX_DIMS = 64
 _MAX_EXTENT = 2**56  # Above this product of its sizes, the strides of a tensor could overflow.
 
 
-class Subject(NamedTuple):
+class CallKey(NamedTuple):
     """The call that some metadata belongs to. Ranks compare all of it.
 
     Args:
@@ -69,64 +69,67 @@ class Subject(NamedTuple):
 
 @runs_on_host
 def all_reduce_max(
-    exchange: ExchangeBase, group: Group, subject: Subject, array: NDArray[Any]
+    exchange: ExchangeBase, group: Group, call_key: CallKey, array: NDArray[Any]
 ) -> NDArray[Any]:
     """Return the elementwise maximum of an array over the ranks of a group."""
     exchange._endpoint.communicator.check_ready()
-    for plan in _plan_rounds(group.ranks, group.position, subject):
+    for plan in _plan_rounds(group.ranks, group.position, call_key):
         for received in _exchange_arrays(exchange, plan, [array] * len(plan.sends)):
             array = np.maximum(array, received)
     return array
 
 
 @lru_cache(maxsize=1024)
-def _plan_rounds(ranks: tuple[int, ...], position: int, subject: Subject) -> list[Plan]:
+def _plan_rounds(ranks: tuple[int, ...], position: int, call_key: CallKey) -> list[Plan]:
     """Return the exchanges after which each rank has heard of all others, if only indirectly."""
     plans = []
     for positions in dissemination(position, len(ranks)):
-        transfers = tuple(Transfer(ranks[i], tree=subject.tree) for i in positions)
-        plans.append(Plan(subject.name, transfers, transfers, subject.arguments))
+        transfers = tuple(Transfer(ranks[i], tree=call_key.tree) for i in positions)
+        plans.append(Plan(call_key.name, transfers, transfers, call_key.arguments))
     return plans
 
 
 def min_and_max(
-    exchange: ExchangeBase, subject: Subject, values: Sequence[int]
+    exchange: ExchangeBase, call_key: CallKey, values: Sequence[int]
 ) -> tuple[list[int], list[int]]:
     """Return the elementwise minimum and maximum of ``values`` across all ranks.
 
     Unlike with :func:`gather_integers`, the messages don't grow with the number of ranks.
     """
-    group = whole_group(exchange.topology, exchange.rank)
+    group = full_group(exchange.topology, exchange.rank)
     local = np.array(values, dtype=np.int64)
     # Negating turns the minimum into a maximum, so a single reduction gives us both.
-    negated_minima, maxima = all_reduce_max(exchange, group, subject, np.stack([-local, local]))
+    negated_minima, maxima = all_reduce_max(exchange, group, call_key, np.stack([-local, local]))
     return (-negated_minima).tolist(), maxima.tolist()
 
 
 @runs_on_host
 def gather_integers(
-    exchange: ExchangeBase, subject: Subject, values: Sequence[int] = (), group: Group | None = None
+    exchange: ExchangeBase,
+    call_key: CallKey,
+    values: Sequence[int] = (),
+    group: Group | None = None,
 ) -> list[list[int]]:
     """Return every rank's ``values``, which must be non-negative and have the same length.
 
-    Without ``values``, this only checks that the ranks agree on ``subject``.
+    Without ``values``, this only checks that the ranks agree on ``call_key``.
     """
-    group = group or whole_group(exchange.topology, exchange.rank)
+    group = group or full_group(exchange.topology, exchange.rank)
     # Each rank fills in its own row and leaves the others zero, so the maximum has all rows.
     shape = (len(group.ranks), len(values))
     table = np.zeros(shape, dtype=np.int64)
     table[group.position] = values
     own_row = table[group.position].tolist()
-    rows: list[list[int]] = all_reduce_max(exchange, group, subject, table).tolist()
+    rows: list[list[int]] = all_reduce_max(exchange, group, call_key, table).tolist()
     if rows[group.position] != own_row:
         problem = "another rank changed this rank's sizes"
-        raise reject_metadata(exchange, subject.operation, problem)
+        raise reject_metadata(exchange, call_key.operation, problem)
     return rows
 
 
 @runs_on_host
 def transpose_sizes(
-    exchange: ExchangeBase, group: Group, subject: Subject, columns: Sequence[Sequence[int]]
+    exchange: ExchangeBase, group: Group, call_key: CallKey, columns: Sequence[Sequence[int]]
 ) -> list[list[int]]:
     """Send row i of a table of sizes to participant i, and return the columns of what arrives.
 
@@ -146,9 +149,9 @@ def transpose_sizes(
     while distance < size:
         before = group.ranks[(group.position - distance) % size]
         after = group.ranks[(group.position + distance) % size]
-        sends = (Transfer(before, 0, tree=subject.tree), Transfer(after, 1, tree=subject.tree))
-        receives = (Transfer(after, 0, tree=subject.tree), Transfer(before, 1, tree=subject.tree))
-        plan = Plan(subject.name, sends, receives, subject.arguments)
+        sends = (Transfer(before, 0, tree=call_key.tree), Transfer(after, 1, tree=call_key.tree))
+        receives = (Transfer(after, 0, tree=call_key.tree), Transfer(before, 1, tree=call_key.tree))
+        plan = Plan(call_key.name, sends, receives, call_key.arguments)
         digits = (offsets + distance // 2) // distance % 3  # In balanced ternary, where 2 is -1.
         moves_back = digits == 2
         moves_on = digits == 1
@@ -157,7 +160,9 @@ def transpose_sizes(
         distance *= 3
 
     if table.min() < 0:
-        raise reject_metadata(exchange, subject.operation, "another rank announced a negative size")
+        raise reject_metadata(
+            exchange, call_key.operation, "another rank announced a negative size"
+        )
     sources = (group.position - offsets) % size
     received: list[list[int]] = table[sources.argsort()].T.tolist()
     return received
@@ -165,7 +170,7 @@ def transpose_sizes(
 
 @runs_on_host
 def gather_bytes(
-    exchange: ExchangeBase, subject: Subject, message: bytes, group: Group | None = None
+    exchange: ExchangeBase, call_key: CallKey, message: bytes, group: Group | None = None
 ) -> list[bytes]:
     """Return the message of each rank of a group. Their lengths may differ.
 
@@ -173,10 +178,10 @@ def gather_bytes(
         ArgumentError: ``message`` is too long.
         ExchangeError: Another rank has announced a message that is.
     """
-    group = group or whole_group(exchange.topology, exchange.rank)
-    operation = subject.operation
+    group = group or full_group(exchange.topology, exchange.rank)
+    operation = call_key.operation
     _check_own_length(exchange, operation, message)
-    rows = gather_integers(exchange, subject, [len(message)], group)
+    rows = gather_integers(exchange, call_key, [len(message)], group)
 
     # The messages are laid end to end. As in gather_integers, each rank fills in only its slot.
     slots = []
@@ -190,15 +195,17 @@ def gather_bytes(
     combined = np.zeros(total, dtype=np.uint8)
     own_slot = slots[group.position]
     combined[own_slot] = _to_array(message)
-    combined = all_reduce_max(exchange, group, subject, combined)
+    combined = all_reduce_max(exchange, group, call_key, combined)
     return [combined[slot].tobytes() for slot in slots]
 
 
-def gather_json(exchange: ExchangeBase, subject: Subject, value: object, kind: object) -> list[Any]:
+def gather_json(
+    exchange: ExchangeBase, call_key: CallKey, value: object, kind: object
+) -> list[Any]:
     """Return every rank's ``value``, after checking with ``records.parse`` that it's a ``kind``."""
     values = []
-    for rank, message in enumerate(gather_bytes(exchange, subject, json.dumps(value).encode())):
-        what = f"{subject.operation} {at_rank(exchange)}: the message of rank {rank}"
+    for rank, message in enumerate(gather_bytes(exchange, call_key, json.dumps(value).encode())):
+        what = f"{call_key.operation} {at_rank(exchange)}: the message of rank {rank}"
         values.append(parse(kind, message, what, max_bytes=MAX_MESSAGE_BYTES))
     return values
 
@@ -285,10 +292,10 @@ def reject_metadata(
     exchange: ExchangeBase,
     operation: str,
     problem: str,
-    remedy: str = "check that all ranks run the same version of this library",
+    hint: str = "check that all ranks run the same version of this library",
 ) -> CollectivesError:
     """Fail the other ranks, which go on to send their tensors, and return the error to raise."""
-    error = rank_error(exchange, operation, problem, remedy, kind=ExchangeError)
+    error = rank_error(exchange, operation, problem, hint, kind=ExchangeError)
     exchange._endpoint.communicator.connection.leave(
         f"raised ExchangeError: {error}", outcome="failed"
     )

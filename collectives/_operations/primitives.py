@@ -31,7 +31,7 @@ from .._utils.torch_internals import transforms_active
 if TYPE_CHECKING:
     from .._engine.endpoint import Endpoint
     from ..topology._group import Group
-    from .host_values import Subject
+    from .host_values import CallKey
 
 T = TypeVar("T")
 Later = Callable[[], T]
@@ -48,7 +48,7 @@ class Steps:
     Args:
         endpoint: The endpoint of the Exchange to communicate over.
         group: The participants.
-        subject: The call, which the ranks compare in every exchange.
+        call_key: The call, which the ranks compare in every exchange.
         leaf_indices: The index of each leaf among the tensors of the pytree.
         device: The device of these leaves.
         leaves: The leaves as the user passed them, which error messages describe.
@@ -60,7 +60,7 @@ class Steps:
         self,
         endpoint: Endpoint,
         group: Group,
-        subject: Subject,
+        call_key: CallKey,
         leaf_indices: tuple[int, ...],
         device: torch.device,
         leaves: Leaves,
@@ -71,7 +71,7 @@ class Steps:
         self.is_async = is_async
         self._endpoint = endpoint
         self._group = group
-        self._subject = subject
+        self._call_key = call_key
         self._leaf_indices = leaf_indices
         self._device = device
         self.size = len(group.ranks)
@@ -107,7 +107,7 @@ class Steps:
         The lengths are the ``splits`` of the inputs and of the results (see :class:`Transfer`).
         """
         peer = self._group.ranks[root]
-        tree = self._subject.tree
+        tree = self._call_key.tree
         sends = []
         receives = []
         for index in range(len(leaves)):
@@ -183,7 +183,7 @@ class Steps:
             sources.append(source)
             expected += specs
 
-        common = (self._group.ranks, self.position, self._leaf_indices, self._subject.tree)
+        common = (self._group.ranks, self.position, self._leaf_indices, self._call_key.tree)
         sends = _transfers(tuple(destinations), 1, *common)
         receives = _transfers(tuple(sources), -1, *common)
         wait = self._run(sends, receives, tensors, expected, aliased_passes=aliased_passes)
@@ -210,12 +210,12 @@ class Steps:
         *,
         aliased_passes: int = 0,
     ) -> Later[Leaves]:
-        subject = self._subject
+        call_key = self._call_key
         plan = Plan(
-            subject.name,
+            call_key.name,
             sends,
             receives,
-            subject.arguments,
+            call_key.arguments,
             collective=True,
             native=native,
             ranks=axis_ranks(self._group) if self.on_device_backend else (),

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 from .._engine.autograd.communicate import communicate
 from .._protocol.plan import Plan, Transfer
 from .._utils.precision import cat
-from .host_values import Subject, check_allocation, gather_integers
+from .host_values import CallKey, check_allocation, gather_integers
 from .primitives import resized
 
 if TYPE_CHECKING:
@@ -34,7 +34,7 @@ def relay_gather(exchange: ExchangeBase, name: str, x: Tensor, dst: int | None) 
     """
     rank = exchange.rank
     size = exchange.size
-    lengths = [length for (length,) in gather_integers(exchange, Subject(name), [len(x)])]
+    lengths = [length for (length,) in gather_integers(exchange, CallKey(name), [len(x)])]
     check_allocation(exchange, name, [resized(x, 0, sum(lengths))], [x.device])
 
     blocks = {rank: x}

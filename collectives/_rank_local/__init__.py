@@ -1,6 +1,6 @@
 """Models whose ranks have different parameters. Start in ``local_parts``.
 
-``local_parts``  ``rank_local``, ``independent_replicas`` and the ``LocalParts`` that they return
+``local_parts``  ``rank_local``, ``independent_replicas`` and ``RankLocalParameters``
 ``state``        what a marked module keeps, and its hooks. The adapters drive this
 ``selection``    finds the local tensors, and puts them on DDP's ignore list
 ``run``          divides each of their gradients by the number of parts as it is accumulated

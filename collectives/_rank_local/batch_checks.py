@@ -11,13 +11,13 @@ from typing import TYPE_CHECKING
 import numpy as np
 from torch import Tensor
 
-from .._operations.host_values import Subject, gather_integers
+from .._operations.host_values import CallKey, gather_integers
 from .._protocol.plan import find_group
 from .._training.initial_values import has_dense_values
 from .._utils.reporting import rank_error
 from .._utils.values import checksum, leaves
 from ..errors import ExchangeMismatch
-from ..topology._group import whole_group
+from ..topology._group import full_group
 
 if TYPE_CHECKING:
     from ..exchange import Exchange
@@ -37,7 +37,7 @@ def compare_batches(
     own = _batch_checksum(batch, selection)
 
     # The ranks along the axis are those that have the same position among their copies.
-    rows = gather_integers(exchange, Subject("compare_batches"), [place.copies.position, own])
+    rows = gather_integers(exchange, CallKey("compare_batches"), [place.copies.position, own])
     models: defaultdict[int, dict[int, int]] = defaultdict(dict)
     for rank, (position, value) in enumerate(rows):
         if value:
@@ -46,7 +46,7 @@ def compare_batches(
         are_equal = len(set(by_rank.values())) == 1
         if selection.samples == "same" and not are_equal:
             problem = f'ranks {list(by_rank)} got different first batches, but samples="same"'
-            remedy = (
+            hint = (
                 "pass sampler=collectives.distributed_sampler(dataset, exchange,"
                 f" replicate={selection.axis!r}) to every DataLoader, and seed random augmentations"
                 " alike on these ranks. If all ranks of the job need the same batches,"
@@ -54,11 +54,11 @@ def compare_batches(
             )
         elif selection.samples == "split" and are_equal and len(by_rank) == place.parts:
             problem = f'ranks {list(by_rank)} got the same first batch, but samples="split"'
-            remedy = "give the DataLoader a DistributedSampler, or each rank its share of a stream"
+            hint = "give the DataLoader a DistributedSampler, or each rank its share of a stream"
         else:
             continue
-        remedy += '. For anything else, pass samples="own"'
-        error = rank_error(exchange, "rank_local", problem, remedy, kind=ExchangeMismatch)
+        hint += '. For anything else, pass samples="own"'
+        error = rank_error(exchange, "rank_local", problem, hint, kind=ExchangeMismatch)
         if not is_guess:
             raise error
         if exchange.rank == 0:
@@ -75,11 +75,11 @@ def compare_evaluation_batches(batch: object, selection: Selection, exchange: Ex
     """
     if selection.samples != "same":
         return
-    group = whole_group(exchange.topology, exchange.rank)
+    group = full_group(exchange.topology, exchange.rank)
     if selection.axis is not None:
         group = find_group(exchange.topology, exchange.rank, selection.axis, "rank_local")
     own = _batch_checksum(batch, selection)
-    rows = gather_integers(exchange, Subject("compare_evaluation_batches"), [own], group)
+    rows = gather_integers(exchange, CallKey("compare_evaluation_batches"), [own], group)
     if len({value for (value,) in rows if value}) > 1:
         warnings.warn(
             f"rank_local: ranks {list(group.ranks)} got different evaluation batches, but"

@@ -24,7 +24,7 @@ from fsspec.implementations.local import LocalFileSystem
 from torch import Tensor
 
 from .._engine.autograd.communicate import communicate
-from .._operations.host_values import Subject, gather_json
+from .._operations.host_values import CallKey, gather_json
 from .._protocol.plan import Plan, Transfer, spec_of
 from .._protocol.records import PathText
 from .._training.coordination import run_on_all_ranks
@@ -59,7 +59,7 @@ def read_checkpoint(path: Path, *, weights_only: bool = True) -> list[Checkpoint
 
     Args:
         path: What ``ModelCheckpoint``, ``trainer.save_checkpoint``, ``fabric.save`` or
-            :meth:`LocalParts.save` has written. It may be an fsspec URL.
+            :meth:`RankLocalParameters.save` has written. It may be an fsspec URL.
         weights_only: See ``torch.load``. Pass ``False`` only for files that you trust.
 
     Returns:
@@ -143,7 +143,7 @@ def write_file(checkpoint: Checkpoint, path: Path) -> None:
 
 def agree_on_path(exchange: Exchange, path: Path) -> str:
     """Return the path of rank 0 if it exists here, since a name may contain a rank's own metric."""
-    first: str = gather_json(exchange, Subject("load_checkpoint"), str(path), PathText)[0]
+    first: str = gather_json(exchange, CallKey("load_checkpoint"), str(path), PathText)[0]
     filesystem, plain_path = url_to_fs(first)
     if not filesystem.exists(plain_path):
         return str(path)
@@ -174,7 +174,7 @@ def gather_whole(
     contribution = _Contribution(catalog, checkpoint, scopes)
     is_first = exchange.rank == 0
     summary = together(contribution.summarize if is_first else list)
-    of_first = set(gather_json(exchange, Subject(_SAVE), summary, list[str])[0])
+    of_first = set(gather_json(exchange, CallKey(_SAVE), summary, list[str])[0])
     own = together(partial(contribution.select, of_first, is_first=is_first))
 
     outline = {} if is_first else pytree.tree_map_only(_is_large, lambda x: x.to("meta"), own)

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.weak import WeakIdKeyDictionary
 
-from .._operations.host_values import Subject, gather_integers
+from .._operations.host_values import CallKey, gather_integers
 from .._training.coordination import is_equal_everywhere
 from .._training.ddp import needs_ddp, shared_parameters, shared_tensors
 from .._training.initial_values import buffer_checksums, find_differing, tensor_checksums
@@ -366,7 +366,7 @@ def start_replicas(selection: Selection, exchange: Exchange, *, init_sync: bool 
         return
     # The seeds that people choose are small, and the one that torch draws has 64 bits.
     is_seeded = torch.initial_seed() < 2**32
-    seeded_by_rank = gather_integers(exchange, Subject(selection.operation), [is_seeded])
+    seeded_by_rank = gather_integers(exchange, CallKey(selection.operation), [is_seeded])
     if [1] in seeded_by_rank:
         return
     checksums = list(tensor_checksums(dict(selection.module.named_parameters())).values())

@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from torch.autograd.graph import get_gradient_edge
 from torch.utils.hooks import unserializable_hook
 
-from .._operations.host_values import Subject, all_reduce_max
+from .._operations.host_values import CallKey, all_reduce_max
 from .._protocol.messages import differentiable
 from .._utils.overrides import override, restore
 from .._utils.precision import widest_float
@@ -98,8 +98,8 @@ def average_gradients(
     ``model`` tells the calls for different models apart.
     """
     own_kinds = np.array([_kind(x.grad) for x in parameters.values()], dtype=np.int64)
-    subject = Subject("average_gradients", format_arguments(model=model))
-    kinds = all_reduce_max(exchange, copies, subject, own_kinds)
+    call_key = CallKey("average_gradients", format_arguments(model=model))
+    kinds = all_reduce_max(exchange, copies, call_key, own_kinds)
     gradients = {}
     for (name, parameter), kind in zip(parameters.items(), kinds, strict=True):
         if kind == _GradientKind.SPARSE:

@@ -31,7 +31,7 @@ def rank_local(
     samples: Literal["split", "same", "own"] | None = None,
     axis: str | None = None,
     dims: Mapping[str, int] | None = None,
-) -> LocalParts:
+) -> RankLocalParameters:
     """Spread one model over the ranks: each rank holds its own version of the named parts.
 
     Use this for experts, class shards and pipeline stages, under DDP. A Trainer or Fabric needs
@@ -130,7 +130,7 @@ def independent_replicas(
     *,
     axis: str | None = None,
     init_sync: bool | None = None,
-) -> LocalParts:
+) -> RankLocalParameters:
     """Train a model of its own on each rank, as gossip, local SGD, DiLoCo and populations do.
 
     A Trainer or Fabric needs ``strategy=RankLocalStrategy()``, which wraps and saves this
@@ -172,7 +172,7 @@ def independent_replicas(
     return _mark(Selection(module, ("*",), axis, independent=True), exchange, init_sync=init_sync)
 
 
-def _mark(selection: Selection, exchange: object, *, init_sync: bool | None) -> LocalParts:
+def _mark(selection: Selection, exchange: object, *, init_sync: bool | None) -> RankLocalParameters:
     module: object = selection.module
     operation = selection.operation
     if not isinstance(module, nn.Module) or not isinstance(exchange, Exchange):
@@ -187,12 +187,12 @@ def _mark(selection: Selection, exchange: object, *, init_sync: bool | None) -> 
         )
     state = PartsState(selection, exchange, init_sync=init_sync)
     state.install()
-    parts = LocalParts(state)
+    parts = RankLocalParameters(state)
     vars(module)["local_parts"] = parts
     return parts
 
 
-class LocalParts:
+class RankLocalParameters:
     """The tensors of a model that differ between ranks. :func:`rank_local` returns this.
 
     ``RankLocalStrategy`` calls these methods by itself. A plain loop uses them in place of

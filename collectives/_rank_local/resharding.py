@@ -30,7 +30,7 @@ from typing import TYPE_CHECKING, Any, TypeGuard
 import torch
 from torch import Tensor
 
-from .._operations.host_values import Subject, gather_json
+from .._operations.host_values import CallKey, gather_json
 from .._utils.reporting import rank_error
 from .._utils.torch_internals import state_dict_metadata, with_metadata
 from ..errors import CheckpointError
@@ -91,7 +91,7 @@ class Catalog:
                 report.append((name, None, []))
         kind = tuple[int, list[tuple[str, int | None, list[int]]]]
         reports = gather_json(
-            exchange, Subject(selection.operation), (self.place.part, report), kind
+            exchange, CallKey(selection.operation), (self.place.part, report), kind
         )
 
         other_sizes: dict[str, list[int]] = {}
@@ -111,8 +111,8 @@ class Catalog:
         others = shape[:dim] + shape[dim + 1 :]
         if dim >= len(shape) or other_sizes.setdefault(name, others) != others:
             problem = f"{name} of shape {tuple(shape)} is not a slice along dim {dim}"
-            remedy = "in dims=, give the only dimension in which the parts of each tensor differ"
-            raise rank_error(self._exchange, self._selection.operation, problem, remedy)
+            hint = "in dims=, give the only dimension in which the parts of each tensor differ"
+            raise rank_error(self._exchange, self._selection.operation, problem, hint)
         return shape[dim]
 
     def slice_sizes(self) -> dict[str, list[int]]:
@@ -307,17 +307,17 @@ class Catalog:
             return first_replica(value)
         if value["parts"] != parts:
             problem = f"{describe_parts(name, value)}, but this run has {parts}"
-            raise self._error(problem, BY_PART_REMEDY)
+            raise self._error(problem, BY_PART_HINT)
         if name not in self.holders:
-            remedy = "pass the same names to rank_local"
-            raise self._error(f"{describe_parts(name, value)}, but this model shares it", remedy)
+            hint = "pass the same names to rank_local"
+            raise self._error(f"{describe_parts(name, value)}, but this model shares it", hint)
         return value["by_part"].get(self.place.part, ABSENT)
 
-    def _error(self, problem: str, remedy: str) -> CollectivesError:
-        return rank_error(self._exchange, "load_checkpoint", problem, remedy, kind=CheckpointError)
+    def _error(self, problem: str, hint: str) -> CollectivesError:
+        return rank_error(self._exchange, "load_checkpoint", problem, hint, kind=CheckpointError)
 
 
-BY_PART_REMEDY = (
+BY_PART_HINT = (
     "resume on as many ranks as saved this checkpoint, or take the parts from"
     " read_checkpoint(path). If the parts are slices, you can also get one whole model: pass"
     " dims= to rank_local, resume on the original number of ranks, and save again"

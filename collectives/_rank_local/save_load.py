@@ -1,6 +1,7 @@
 """The steps in which all ranks write or read the checkpoint of a marked module.
 
-``LocalParts`` and the adapters call these functions. ``checkpoint.py`` has the format of the file.
+``RankLocalParameters`` and the adapters call these functions. ``checkpoint_file.py`` defines the
+file format.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 from torch import nn
 from torch.optim import Optimizer
 
-from .._operations.host_values import Subject, gather_integers
+from .._operations.host_values import CallKey, gather_integers
 from .._training.coordination import meet_despite_failure, run_on_all_ranks
 from .._utils.reporting import rank_error
 from ..errors import CheckpointError
@@ -56,7 +57,7 @@ def write_checkpoint(
     whole = gather_whole(world, catalog, named, _find_scopes(parts, state))
     finish = partial(write, whole, path)
     run_on_all_ranks(world, "save_checkpoint", finish if world.rank == 0 else dict, CheckpointError)
-    steps = [other for (other,) in gather_integers(world, Subject("save_checkpoint"), [step])]
+    steps = [other for (other,) in gather_integers(world, CallKey("save_checkpoint"), [step])]
     if len(set(steps)) == 1:
         parts.warn_if_drifted()
     elif world.rank == 0:

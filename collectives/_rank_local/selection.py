@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from torch import Tensor, nn
 from torch import distributed as dist
 
-from .._operations.host_values import Subject, gather_json
+from .._operations.host_values import CallKey, gather_json
 from .._training.ddp import named_tensors
 from .._utils.reporting import abbreviate, rank_error
 from .._utils.torch_internals import (
@@ -147,7 +147,7 @@ class Selection:
         kind = tuple[list[str], str]
         options = []
         missing = {*self.names, *self.dims}
-        for found, option in gather_json(exchange, Subject(self.operation), own_report, kind):
+        for found, option in gather_json(exchange, CallKey(self.operation), own_report, kind):
             options.append(option)
             missing.difference_update(found)
         if len(set(options)) > 1:
@@ -188,8 +188,8 @@ class Selection:
         for key, x in self.tensors().items():
             if nn.parameter.is_lazy(x) or x.is_meta:
                 problem = f"{key} is lazy or on the meta device"
-                remedy = "give it its values first, with a forward pass or to_empty()"
-                raise rank_error(exchange, self.operation, problem, remedy)
+                hint = "give it its values first, with a forward pass or to_empty()"
+                raise rank_error(exchange, self.operation, problem, hint)
         for key, inner in self.module.named_modules():
             syncs_all_ranks = isinstance(inner, nn.SyncBatchNorm) and inner.process_group is None
             if syncs_all_ranks and self.includes(key) and exchange.size > 1:
@@ -201,8 +201,8 @@ class Selection:
                 )
             if is_sharded_by_others(inner):
                 problem = "FSDP or DeepSpeed manages the model, and takes the parts for replicas"
-                remedy = "use DDP, or FSDP2 with DTensor parts and collectives.nn.local_shard"
-                raise rank_error(exchange, self.operation, problem, remedy, kind=ContextError)
+                hint = "use DDP, or FSDP2 with DTensor parts and collectives.nn.local_shard"
+                raise rank_error(exchange, self.operation, problem, hint, kind=ContextError)
 
     def check_ddp(self, ddp: DistributedDataParallel, exchange: Exchange) -> None:
         """Raise if a DDP wrapper treats the local tensors as replicas."""

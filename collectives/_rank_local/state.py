@@ -12,7 +12,7 @@ import torch
 from torch.nn.parallel import DistributedDataParallel
 
 from .._engine.endpoint import single_rank_hooks
-from .._operations.host_values import Subject, gather_integers
+from .._operations.host_values import CallKey, gather_integers
 from .._training.coordination import companion, run_on_all_ranks
 from .._training.ddp import check_same_tensors, shared_tensors
 from .._utils.call_site import find_running_modules
@@ -168,7 +168,7 @@ class PartsState:
         selection.hide_from_ddp()
         check_same_tensors(shared_tensors(self.module), world)
         gradients.copy_from_first(world, selection.tensors(), place.copies.axes)
-        new_by_rank = gather_integers(world, Subject(self.operation), [self.weights.is_new])
+        new_by_rank = gather_integers(world, CallKey(self.operation), [self.weights.is_new])
         if all(is_new for (is_new,) in new_by_rank):
             warn_if_buffers_differ(selection, world)
             if self.independent:

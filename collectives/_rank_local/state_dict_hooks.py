@@ -26,7 +26,7 @@ from ..errors import CheckpointError
 from .checkpoint_file import gather_whole, select_own
 from .provenance import NOTE, SLICES, Origin
 from .resharding import (
-    BY_PART_REMEDY,
+    BY_PART_HINT,
     WHOLE_MODEL,
     Catalog,
     describe_parts,
@@ -116,9 +116,9 @@ class Weights:
             self.selection.module.load_state_dict(own[""], strict=False)
         elif self.carried and not self.selection.independent:
             problem = "after ddp_spawn, the main process cannot run the model by itself"
-            remedy = "save a checkpoint, and load it into a new model"
+            hint = "save a checkpoint, and load it into a new model"
             raise rank_error(
-                self.exchange, self.selection.operation, problem, remedy, kind=CheckpointError
+                self.exchange, self.selection.operation, problem, hint, kind=CheckpointError
             )
         else:
             self.check_origin(self.origin, catalog.place)
@@ -219,7 +219,7 @@ class Weights:
             return value["by_part"][part]
         if self.selection.independent:
             return first_replica(value)
-        raise CheckpointError(f"load_state_dict: {describe_parts(key, value)}; {BY_PART_REMEDY}")
+        raise CheckpointError(f"load_state_dict: {describe_parts(key, value)}; {BY_PART_HINT}")
 
     def _carry(self, whole: StateDict, prefix: str) -> StateDict:
         """Keep the entries that the module cannot hold, and return the entries of part 0.

@@ -11,7 +11,7 @@ import zlib
 from typing import TYPE_CHECKING, TypeVar
 
 from .._network.rendezvous import group_store
-from .._operations.host_values import Subject, gather_integers, gather_json
+from .._operations.host_values import CallKey, gather_integers, gather_json
 from .._runtime.process_group import default_group
 from .._utils.reporting import at_rank
 from ..errors import ExchangeError, ExchangeTimeout
@@ -63,7 +63,7 @@ def is_equal_everywhere(exchange: Exchange, operation: str, value: object) -> bo
     """Return whether all ranks pass the same JSON value. Only a checksum travels."""
     checksum = zlib.crc32(json.dumps(value).encode())
     return all(
-        other == [checksum] for other in gather_integers(exchange, Subject(operation), [checksum])
+        other == [checksum] for other in gather_integers(exchange, CallKey(operation), [checksum])
     )
 
 
@@ -75,7 +75,7 @@ def missing_somewhere(
     if is_equal_everywhere(exchange, operation, pairs):
         return []
     by_rank = [
-        set(own) for own in gather_json(exchange, Subject(operation), pairs, list[tuple[str, str]])
+        set(own) for own in gather_json(exchange, CallKey(operation), pairs, list[tuple[str, str]])
     ]
     return sorted(set.union(*by_rank) - set.intersection(*by_rank))
 
@@ -89,9 +89,9 @@ def run_on_all_ranks(
     except Exception as error:
         text = f"{type(error).__name__}: {str(error)[:2000]}"
         printable = text.encode(errors="backslashreplace").decode()
-        gather_json(exchange, Subject(operation), printable, str | None)
+        gather_json(exchange, CallKey(operation), printable, str | None)
         raise
-    for rank, problem in enumerate(gather_json(exchange, Subject(operation), None, str | None)):
+    for rank, problem in enumerate(gather_json(exchange, CallKey(operation), None, str | None)):
         if problem is not None:
             raise kind(
                 f"rank {rank} raised {problem}\nSo {operation} fails too {at_rank(exchange)}."
@@ -111,7 +111,7 @@ def meet_despite_failure(exchange: Exchange, operation: str) -> None:
     communicator = exchange._endpoint.communicator
     if communicator.connection.failure is None:
         try:
-            gather_integers(exchange, Subject(operation))
+            gather_integers(exchange, CallKey(operation))
         except ExchangeTimeout:
             raise
         except ExchangeError:
@@ -125,7 +125,7 @@ def meet_despite_failure(exchange: Exchange, operation: str) -> None:
             f" {at_rank(exchange)}. Restart from the last checkpoint."
         )
     communicator.release(f"called {operation} after a failure")
-    gather_integers(exchange, Subject(operation))
+    gather_integers(exchange, CallKey(operation))
 
 
 def counters(group: ProcessGroup) -> Store:

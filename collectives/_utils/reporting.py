@@ -51,7 +51,7 @@ def rank_error(
     where: Ranked,
     operation: str,
     problem: str,
-    remedy: str = "",
+    hint: str = "",
     *,
     kind: type[CollectivesError] = ArgumentError,
 ) -> CollectivesError:
@@ -60,8 +60,8 @@ def rank_error(
     ``where`` is anything with a ``rank`` and a ``size``, such as an Exchange.
     """
     message = f"{operation}: {problem} {at_rank(where)}"
-    if remedy:
-        message = f"{message}; {remedy}"
+    if hint:
+        message = f"{message}; {hint}"
     return kind(message)
 
 

@@ -17,7 +17,7 @@ import torch.distributed as dist
 
 from ..errors import ExchangeError, ExchangeMismatch
 from ._core import (
-    Subject,
+    CallKey,
     checksum,
     format_arguments,
     gather_integers,
@@ -61,9 +61,9 @@ def is_replicated(
     """
     own = checksum(tensors)
     group = group_along(exchange.topology, exchange.rank, axes, operation)
-    subject = Subject(operation, format_arguments(**options))
+    call_key = CallKey(operation, format_arguments(**options))
     try:
-        checksums = gather_integers(exchange, subject, [own], group)
+        checksums = gather_integers(exchange, call_key, [own], group)
     except ExchangeError as error:
         error.args = (
             f"{error}\nAll ranks that split a sample must make this call. To run a converted model"
@@ -178,9 +178,9 @@ def check_fsdp_mesh(
     if not sharded:
         return
     group = group_along(exchange.topology, exchange.rank, axes, operation)
-    subject = Subject(operation, format_arguments(check="device_mesh"))
+    call_key = CallKey(operation, format_arguments(check="device_mesh"))
     # A device mesh holds global ranks, whereas the Exchange may span a subgroup.
-    gathered = gather_integers(exchange, subject, [dist.get_rank()], group)
+    gathered = gather_integers(exchange, call_key, [dist.get_rank()], group)
     peers = [peer for (peer,) in gathered]
     device_meshes = {p.device_mesh for p in sharded if p.requires_grad}
     for device_mesh in device_meshes:

@@ -93,8 +93,8 @@ class _GatherFromReplicas:
         return find_replicas(self.exchange, self.replicate, "metric_sync_fn").ranks
 
     def refusal(self, problem: str) -> CollectivesError:
-        remedy = "give the metric only the process_group= of the data-parallel axis instead"
-        return rank_error(self.exchange, "metric_sync_fn", problem, remedy)
+        hint = "give the metric only the process_group= of the data-parallel axis instead"
+        return rank_error(self.exchange, "metric_sync_fn", problem, hint)
 
 
 def _gather_from_all(state: Tensor) -> list[Tensor]:

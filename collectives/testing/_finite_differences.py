@@ -49,10 +49,10 @@ Shifts = dict[str, Tensor]
 Slopes = tuple[Tensor, Tensor]  # Along random directions: by the gradient, and by differences.
 
 
-def without_slopes(problem: str, remedy: str) -> InconclusiveError:
+def without_slopes(problem: str, hint: str) -> InconclusiveError:
     """Return the error for a step to which finite differences do not apply."""
     return InconclusiveError(
-        f"whether gathers send gradients back, because {problem}; {remedy}, or skip that question"
+        f"whether gathers send gradients back, because {problem}; {hint}, or skip that question"
         " with stops_gradients=True"
     )
 

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, NamedTuple, TypeVar
 import torch
 
 from .._protocol.description import Label
-from .._protocol.diagnosis import Diagnosis, Side, diagnose, remedy_for_absence
+from .._protocol.diagnosis import Diagnosis, Side, diagnose, hint_for_missing_rank
 from .._protocol.transport import memory_of
 from .._utils.reporting import RankAndSize, rank_error
 from .._utils.torch_internals import dispatch_mode_flags, set_dispatch_mode_flags
@@ -40,7 +40,7 @@ T = TypeVar("T")
 # recursion segfaults instead of raising an error. Only the pages that a rank touches take memory.
 _STACK_BYTES = 8 * 1024 * 1024
 _LINES_SHOWN = 8
-_REMEDY = "Make the same calls in the same order on all ranks."
+_HINT = "Make the same calls in the same order on all ranks."
 
 
 class Traffic(NamedTuple):
@@ -163,7 +163,7 @@ class World:
         for queue in self._posted.values():
             unmatched += queue
         if unmatched and self._error is None:
-            raise ExchangeMismatch(_report("unmatched messages", unmatched, _REMEDY))
+            raise ExchangeMismatch(_report("unmatched messages", unmatched, _HINT))
         return [results[rank] for rank in range(self.size)]
 
     def post(self, rank: int, messages: Sequence[_PostedMessage], exchange: object) -> None:
@@ -247,7 +247,7 @@ class World:
             memory_of(target)[:] = data
             self.count(send.rank, receive.rank, source.nbytes)
         else:
-            text = _report("a send does not match its receive", [send, receive], _REMEDY)
+            text = _report("a send does not match its receive", [send, receive], _HINT)
             self.fail_everywhere(ExchangeMismatch, text)
             raise ExchangeMismatch(text)
         send.done = True
@@ -275,11 +275,11 @@ class World:
         lines += awaited
 
         if diagnoses:
-            _, remedy = diagnoses[0]
+            _, hint = diagnoses[0]
         else:
-            remedy = _remedy_for_absence(awaited[0].exchange)
+            hint = _hint_for_missing_rank(awaited[0].exchange)
         what = f"deadlock: {len(awaited)} of {self.size} ranks wait for a message"
-        return _report(what, lines, remedy)
+        return _report(what, lines, hint)
 
     # ---- scheduling ------------------------------------------------------------------------------
 
@@ -504,18 +504,18 @@ def _diagnose_waits(awaited: Sequence[_PostedMessage]) -> list[Diagnosis]:
     return diagnoses
 
 
-def _remedy_for_absence(label: object) -> str:
+def _hint_for_missing_rank(label: object) -> str:
     if not isinstance(label, Label):
-        return _REMEDY
-    return remedy_for_absence(label.description, label.moment)
+        return _HINT
+    return hint_for_missing_rank(label.description, label.moment)
 
 
-def _report(what: str, items: Sequence[object], remedy: str) -> str:
+def _report(what: str, items: Sequence[object], hint: str) -> str:
     """Return an error message with one line for each of the first items."""
     lines = [f"simulate: {what}"]
     lines += map(str, items[:_LINES_SHOWN])
     omitted = len(items) - _LINES_SHOWN
     if omitted > 0:
         lines.append(f"... and {omitted} more")
-    lines.append(remedy)
+    lines.append(hint)
     return "\n  ".join(lines)

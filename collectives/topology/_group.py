@@ -90,7 +90,7 @@ def group_along(
     return Group(topology, axes=tuple(indices), ranks=tuple(ranks), position=position)
 
 
-def whole_group(topology: Topology, rank: int) -> Group:
+def full_group(topology: Topology, rank: int) -> Group:
     """Return all ranks of a topology, which need not have axes."""
     ranks = tuple(range(topology.size))
     return Group(topology, axes=(), ranks=ranks, position=rank)

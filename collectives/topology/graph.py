@@ -136,9 +136,9 @@ class Topology(ABC):
         return None
 
     def _check_rank(self, rank: SupportsIndex) -> int:
-        remedy = "; a rank is the position in the topology, not the global rank"
+        hint = "; a rank is the position in the topology, not the global rank"
         kind = type(self).__name__
-        return check_int(kind, "rank", rank, low=0, high=self.size - 1, remedy=remedy)
+        return check_int(kind, "rank", rank, low=0, high=self.size - 1, hint=hint)
 
 
 def check_int(
@@ -148,7 +148,7 @@ def check_int(
     *,
     low: float = -inf,
     high: float = inf,
-    remedy: str = "",
+    hint: str = "",
 ) -> int:
     """Return ``value`` as an int, or raise if it is not an integer in ``[low, high]``.
 
@@ -166,7 +166,7 @@ def check_int(
         expected += f" in {low}..{high}"
     elif low > -inf:
         expected += f" >= {low}"
-    raise TopologyError(f"{operation}: {name} must be {expected}, got {value!r}{remedy}")
+    raise TopologyError(f"{operation}: {name} must be {expected}, got {value!r}{hint}")
 
 
 def check_sequence(operation: str, name: str, values: Iterable[T]) -> tuple[T, ...]:
@@ -314,11 +314,9 @@ class Graph(Topology):
                 " ranks, use Graph(size, edges)"
             ) from error
         size = len(nodes)
-        remedy = "; relabel the nodes with networkx.convert_node_labels_to_integers"
+        hint = "; relabel the nodes with networkx.convert_node_labels_to_integers"
         for node in nodes:
-            check_int(
-                "Graph.from_networkx", "every node", node, low=0, high=size - 1, remedy=remedy
-            )
+            check_int("Graph.from_networkx", "every node", node, low=0, high=size - 1, hint=hint)
         for source, destination, value in edges:
             if weight is not None and value is None:
                 raise TopologyError(

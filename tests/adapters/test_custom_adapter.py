@@ -59,9 +59,9 @@ def test_adapter_of_the_architecture_page(rank: int) -> None:
     torch.nn.init.constant_(model.weight, rank)
     with pytest.raises(ContextError, match="rank_local: MyAdapter does not accept") as refusal:
         rank_local(model, exchange, "weight", samples="own")
-    remedy: dict[str, Any] = {}
-    exec(str(refusal.value).split("`")[1], remedy)
-    type(adapter).adopt = remedy["adopt"]
+    hint: dict[str, Any] = {}
+    exec(str(refusal.value).split("`")[1], hint)
+    type(adapter).adopt = hint["adopt"]
     rank_local(model, copy.copy(exchange), "weight", samples="own")
     assert DistributedDataParallel(model).module.weight == rank
 

@@ -55,15 +55,15 @@ def test_destroyed_group_is_not_kept_alive(rank: int) -> None:
 
 
 @pytest.mark.parametrize(
-    ("remedy", "call"),
+    ("hint", "call"),
     [
         ("neighbour_exchange_with_grad", lambda x: compat.neighbour_exchange(0, 0, x)),
         ("bidir_with_grad", lambda x: compat.neighbour_exchange_bidir(0, 0, x.detach(), x)),
     ],
 )
-def test_dropping_a_gradient_warns(remedy: str, call: Callable[[Tensor], object]) -> None:
+def test_dropping_a_gradient_warns(hint: str, call: Callable[[Tensor], object]) -> None:
     x = torch.ones(2, requires_grad=True)
-    with pytest.warns(UserWarning, match=rf"rank 0 of 1.*{remedy}") as caught:
+    with pytest.warns(UserWarning, match=rf"rank 0 of 1.*{hint}") as caught:
         call(x)
     assert [warning.filename for warning in caught] == [__file__]
     call(x.detach())

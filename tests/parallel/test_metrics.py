@@ -184,9 +184,9 @@ def test_the_sync_function_refuses_a_subgroup_and_its_remedy_works() -> None:
     refused.update(total)
     with pytest.raises(ArgumentError, match="process_group= of the data-parallel axis"):
         refused.compute()
-    remedy = SumMetric(process_group=mesh.get_group("data"))
-    remedy.update(total)
-    assert remedy.compute() == 12
+    hint = SumMetric(process_group=mesh.get_group("data"))
+    hint.update(total)
+    assert hint.compute() == 12
 
 
 class Classifier(LightningModule):

@@ -32,8 +32,8 @@ from adapters.raw_ddp import RawDDPAdapter
 from collectives import (
     Adapter,
     Exchange,
-    LocalParts,
     Mesh,
+    RankLocalParameters,
     Ring,
     independent_replicas,
     rank_local,
@@ -100,7 +100,7 @@ def mixture_loss(model: Any, x: Tensor) -> Tensor:
     return (output - x).square().mean()
 
 
-def mark(model: Any, kind: str) -> LocalParts:
+def mark(model: Any, kind: str) -> RankLocalParameters:
     dims = {"experts": 0} if kind == "slices" else None
     return rank_local(model, model.exchange, "experts", samples="split", axis="expert", dims=dims)
 
@@ -399,7 +399,7 @@ def test_load_from_checkpoint_takes_no_part_for_the_whole(rank: int, tmp_path: P
 
 def marked_layer(
     adapter: Adapter, value: float = 1.0, rows: int = 1, name: str = "bias", **options: Any
-) -> tuple[nn.Linear, LocalParts]:
+) -> tuple[nn.Linear, RankLocalParameters]:
     exchange = Exchange(Ring, adapter)
     model = nn.Linear(1, 1)
     nn.init.constant_(model.weight, value)
@@ -477,7 +477,7 @@ def test_other_state_returns_to_its_rank(tmp_path: Path) -> None:
     """The ranks differ in their optimizers, their learning rates and their place in the data."""
     path = tmp_path / "last.ckpt"
 
-    def build(adapter: Any) -> tuple[LocalParts, dict[str, Any]]:
+    def build(adapter: Any) -> tuple[RankLocalParameters, dict[str, Any]]:
         model, parts = marked_layer(adapter)
         state = {"model": model, "first": adam([model.weight, model.bias])}
         if adapter.rank == 1:

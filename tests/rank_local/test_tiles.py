@@ -92,18 +92,18 @@ def test_buffer_warns_once_whatever_overwrites_it(rank: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.ranks(2, timeout=100)
-@pytest.mark.parametrize("remedy", ["attribute", "rank_local", "ignored", "no broadcast"])
-def test_uneven_tiles_that_ddp_leaves_alone_do_not_warn(remedy: str, rank: int) -> None:
+@pytest.mark.parametrize("hint", ["attribute", "rank_local", "ignored", "no broadcast"])
+def test_uneven_tiles_that_ddp_leaves_alone_do_not_warn(hint: str, rank: int) -> None:
     tile = torch.tensor([True, False, False]).tensor_split(2)[rank]
     module: Any = Buffered(mask=tile.clone())
     options = {"strategy": DDPStrategy()}
-    if remedy == "attribute":
+    if hint == "attribute":
         module = Buffered()
         module.mask = tile.clone()
-    elif remedy == "rank_local":
+    elif hint == "rank_local":
         rank_local(module, module.exchange, "mask", samples="own")
         options = {}
-    elif remedy == "ignored":
+    elif hint == "ignored":
         module._ddp_params_and_buffers_to_ignore = ["mask"]
     else:
         options = {"strategy": DDPStrategy(broadcast_buffers=False)}

@@ -20,7 +20,7 @@ from adapters.lightning import LightningAdapter, RankLocalStrategy
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import (
     Exchange,
-    LocalParts,
+    RankLocalParameters,
     Ring,
     independent_replicas,
     rank_local,
@@ -143,7 +143,7 @@ def test_bf16_on_a_mesh_of_accelerators(rank: int, tmp_path: Path) -> None:
 class Pairs(MeshExperts):
     """Two independent replicas, each trained by two data-parallel ranks without any exchange."""
 
-    def mark(self, model: nn.Module, exchange: Exchange) -> LocalParts:
+    def mark(self, model: nn.Module, exchange: Exchange) -> RankLocalParameters:
         return independent_replicas(model, exchange, axis="expert", init_sync=False)
 
     def loss(self, model: Any, x: Tensor, _exchange: object = None) -> Tensor:

@@ -109,6 +109,7 @@ def obstacles(model: Any, call: Callable[[], object]) -> list[Obstacle | None]:
 
     with ExitStack() as stack:
         for layer in conversion.layers:
+            assert isinstance(layer, LayerForward)
             stack.enter_context(patch.object(layer, "obstacle", partial(spy, layer)))
         call()
     return found

@@ -18,7 +18,15 @@ from torch.utils.data import DataLoader
 
 from adapters.fabric import RankLocalStrategy as FabricRankLocal
 from adapters.lightning import LightningAdapter, RankLocalStrategy
-from collectives import Exchange, Graph, LocalParts, Mesh, Ring, independent_replicas, rank_local
+from collectives import (
+    Exchange,
+    Graph,
+    Mesh,
+    RankLocalParameters,
+    Ring,
+    independent_replicas,
+    rank_local,
+)
 from tests.support.docs import ROOT
 from tests.support.lightning_runners import make_runtime
 from tests.support.releases import LOADS_BEFORE_CONFIGURE_MODEL, if_accepted
@@ -91,7 +99,7 @@ class Experts:
         model.expert = nn.Sequential(linear(1 + rank), nn.BatchNorm1d(3).double(), nn.Tanh())
         model.trunk = linear(0)
 
-    def mark(self, model: nn.Module, exchange: Exchange) -> LocalParts:
+    def mark(self, model: nn.Module, exchange: Exchange) -> RankLocalParameters:
         return rank_local(model, exchange, *self.names, samples="split", axis=self.axis)
 
     def loss(self, model: Any, x: Tensor, exchange: Exchange) -> Tensor:
@@ -197,7 +205,7 @@ class Gossip(Experts):
     def build(self, model: Any, rank: int, _size: int) -> None:
         model.net = nn.Sequential(linear(rank), nn.BatchNorm1d(3).double())
 
-    def mark(self, model: nn.Module, exchange: Exchange) -> LocalParts:
+    def mark(self, model: nn.Module, exchange: Exchange) -> RankLocalParameters:
         return independent_replicas(model, exchange, init_sync=False)
 
     def loss(self, model: Any, x: Tensor, _exchange: object = None) -> Tensor:

@@ -54,15 +54,15 @@ _LOCAL_NOTES = ("rank_local", "assign_to_params_buffers")
 _Builder = Callable[[list[Any]], Any]
 _Path = tuple[str | int, ...]
 
-_TUPLE_REMEDY = "pass rows as a list, as in list(ids), and fields or columns as a dict"
-_OBJECTS_REMEDY = (
+_TUPLE_HINT = "pass rows as a list, as in list(ids), and fields or columns as a dict"
+_OBJECTS_HINT = (
     "pass rows as a plain list of numbers, strings, lists or dicts, and fields or columns as a dict"
 )
-_COLLATED_REMEDY = (
+_COLLATED_HINT = (
     "make each row a plain list, as in [[pred, ref], ...], or pass columns as a dict, as in"
     " {'pred': preds, 'ref': refs}"
 )
-_RECORDS_REMEDY = (
+_RECORDS_HINT = (
     "pass fields as a dict, as in {'query': query, 'document': document}. For a record per sample,"
     " use collectives.gather_samples, or pass a list and convert its tensors with .tolist()"
 )
@@ -164,15 +164,15 @@ def check_rows(
         if is_leaf:
             looks_collated = type(node) is list and _has_only_columns(node) and _has_strings(node)
             if looks_collated:
-                raise refuse(node, path, _COLLATED_REMEDY)
+                raise refuse(node, path, _COLLATED_HINT)
             return
         if not spec.num_tensors and _is_unnamed_sequence(node):
             if not isinstance(node, tuple):
-                raise refuse(node, path, _OBJECTS_REMEDY)
+                raise refuse(node, path, _OBJECTS_HINT)
             if not holds_fields(spec):
-                raise refuse(node, path, _TUPLE_REMEDY)
+                raise refuse(node, path, _TUPLE_HINT)
         if spec.num_tensors and may_hold_records(node):
-            raise refuse(node, path, _RECORDS_REMEDY)
+            raise refuse(node, path, _RECORDS_HINT)
         container = cast("Container", open_container(node))
         for index, child_spec in spec.children:
             key = container.keys[index] if container.keys else index
@@ -188,10 +188,10 @@ def check_rows(
         has_rows = any(isinstance(value, (list, tuple)) for value in values)
         return has_rows or not splits
 
-    def refuse(node: object, path: str, remedy: str) -> Exception:
+    def refuse(node: object, path: str, hint: str) -> Exception:
         kind = type(node).__name__
         problem = f"cannot tell whether the items of the {kind} at {path} are rows or fields"
-        return rank_error(where, operation, problem, remedy)
+        return rank_error(where, operation, problem, hint)
 
     check(tree, root, path="tree")
 
@@ -377,15 +377,15 @@ def _cannot_flatten(
             "expected a tensor, a numeric array, a real number or a string, or a tuple, list, dict"
             f" or dataclass (without init=False fields) of those, got {kind} at {location}"
         )
-        remedy = "convert it to a tensor, a list or a dict, or register its class as a pytree node"
+        hint = "convert it to a tensor, a list or a dict, or register its class as a pytree node"
     else:
         problem = f"cannot send {node.unsendable[0]} of the {kind} at {location}"
-        remedy = "pass the contents as a dict, or register a pytree node that has them as children"
+        hint = "pass the contents as a dict, or register a pytree node that has them as children"
         if _is_tensordict(tree):
-            remedy = "convert the TensorDict or tensorclass with .to_dict()"
+            hint = "convert the TensorDict or tensorclass with .to_dict()"
         elif is_dataclass(tree) and not node.static:
-            remedy = "make it a field or a property, or register the class as a pytree node"
-    return rank_error(where, operation, problem, remedy)
+            hint = "make it a field or a property, or register the class as a pytree node"
+    return rank_error(where, operation, problem, hint)
 
 
 def open_container(node: Any) -> Container | None:

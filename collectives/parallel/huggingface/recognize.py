@@ -38,7 +38,7 @@ def find_embedding(module: nn.Module) -> nn.Module | None:
             f" {type(model).__name__}; pass the module that embeds the tokens as embedding=, and"
             " convert the model before wrapping it in DDP or compiling it"
         )
-    check_library(TRANSFORMERS, operation="context_parallel", remedy=_WITHOUT_TRANSFORMERS)
+    check_library(TRANSFORMERS, operation="context_parallel", hint=_WITHOUT_TRANSFORMERS)
     text_model = find_text_model(model)
     if text_model.main_input_name == "input_ids":
         check_attributes(
@@ -46,7 +46,7 @@ def find_embedding(module: nn.Module) -> nn.Module | None:
             text_model.config,
             CONFIG_ATTRIBUTES,
             operation="context_parallel",
-            remedy=_WITHOUT_TRANSFORMERS,
+            hint=_WITHOUT_TRANSFORMERS,
         )
         return None
     try:

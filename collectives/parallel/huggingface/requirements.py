@@ -151,36 +151,36 @@ ACCELERATOR_ATTRIBUTES = (
 )
 
 
-def check_library(library: Library, *, operation: str, remedy: str) -> None:
+def check_library(library: Library, *, operation: str, hint: str) -> None:
     """Raise unless the installed library is recent enough, and has all names that we rely on.
 
     Args:
         library: One of the tables of this module.
         operation: The function that the user has called, for the message.
-        remedy: What the user can do instead of installing another version.
+        hint: What the user can do instead of installing another version.
     """
     if _release(_installed_version(library)) < _release(library.minimum):
-        raise _unsupported(library, f"is older than {library.minimum}", operation, remedy)
+        raise _unsupported(library, f"is older than {library.minimum}", operation, hint)
     for path, required_parameters in library.names.items():
         name = path.replace(":", ".")
         try:
             value = resolve_name(path)
         except (ImportError, AttributeError) as error:
-            raise _unsupported(library, f"has no {name}", operation, remedy) from error
+            raise _unsupported(library, f"has no {name}", operation, hint) from error
         for parameter in required_parameters:
             if not _has_parameter(value, parameter):
                 problem = f"has no parameter {parameter} in {name}"
-                raise _unsupported(library, problem, operation, remedy)
+                raise _unsupported(library, problem, operation, hint)
 
 
 def check_attributes(
-    library: Library, instance: object, names: Iterable[str], *, operation: str, remedy: str
+    library: Library, instance: object, names: Iterable[str], *, operation: str, hint: str
 ) -> None:
     """Like :func:`check_library`, for the attributes that only an instance of a class has."""
     for name in names:
         if not hasattr(instance, name):
             problem = f"has no {type(instance).__name__}.{name}"
-            raise _unsupported(library, problem, operation, remedy)
+            raise _unsupported(library, problem, operation, hint)
 
 
 def has_assumed_parameters(function: Callable[..., object], function_name: str) -> bool:
@@ -216,8 +216,8 @@ def _has_parameter(function: object, name: str) -> bool:
     return callable(function) and name in Parameters.of(function).keywords
 
 
-def _unsupported(library: Library, problem: str, operation: str, remedy: str) -> ArgumentError:
+def _unsupported(library: Library, problem: str, operation: str, hint: str) -> ArgumentError:
     return ArgumentError(
         f"{operation}: {library.name} {_installed_version(library)} {problem}; install a version"
-        f" that has been tested ({library.tested}), or {remedy}"
+        f" that has been tested ({library.tested}), or {hint}"
     )

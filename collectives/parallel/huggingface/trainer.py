@@ -100,16 +100,16 @@ def _check_accelerator(accelerator: Accelerator) -> None:
     is_ddp = backend.startswith("MULTI_")
     if isinstance(accelerator, _ReplicaAccelerator):
         problem = "the Accelerator already replicates its batches"
-        remedy = "reuse the first adapter"
+        hint = "reuse the first adapter"
     elif not is_ddp and backend not in ("NO", "FSDP"):
         problem = f"expected DDP or FSDP, got {backend}"
-        remedy = "use one of these instead"
+        hint = "use one of these instead"
     elif accelerator.parallelism_config is not None:
         problem = "expected no parallelism_config"
-        remedy = "remove it, and describe the data-parallel axis with a Mesh"
+        hint = "remove it, and describe the data-parallel axis with a Mesh"
     else:
         return
-    raise rank_error(_rank_of(accelerator), _OPERATION, problem, remedy)
+    raise rank_error(_rank_of(accelerator), _OPERATION, problem, hint)
 
 
 def _check_trainer(trainer: Trainer) -> None:
@@ -119,25 +119,25 @@ def _check_trainer(trainer: Trainer) -> None:
     _check_names(requirements.TRAINER, args, requirements.TRAINING_ARGUMENTS_ATTRIBUTES)
     if args.n_gpu > 1:
         problem = f"expected one process per GPU, got DataParallel on {args.n_gpu} GPUs"
-        remedy = "launch the script with torchrun"
+        hint = "launch the script with torchrun"
     elif getattr(args, "train_sampling_strategy", None) == "batch_rebalance":
         problem = "train_sampling_strategy='batch_rebalance' gives each rank different samples"
-        remedy = "use 'group_by_length' instead"
+        hint = "use 'group_by_length' instead"
     elif hasattr(trainer, "generation_config"):
         problem = f"{type(trainer).__name__} generates different completions on each rank"
-        remedy = "use a trainer that takes them from a dataset, such as DPOTrainer"
+        hint = "use a trainer that takes them from a dataset, such as DPOTrainer"
     elif _has_loss_that_gathers(trainer):
         problem = "a loss with gather_across_devices=True would gather each sample several times"
-        remedy = "pass gather_across_devices=False, and a larger batch size for more negatives"
+        hint = "pass gather_across_devices=False, and a larger batch size for more negatives"
     else:
         return
-    raise rank_error(_rank_of(trainer.accelerator), _OPERATION, problem, remedy)
+    raise rank_error(_rank_of(trainer.accelerator), _OPERATION, problem, hint)
 
 
 def _check_names(library: requirements.Library, instance: object, names: Sequence[str]) -> None:
-    requirements.check_library(library, operation=_OPERATION, remedy=_WITHOUT_REPLICATE)
+    requirements.check_library(library, operation=_OPERATION, hint=_WITHOUT_REPLICATE)
     requirements.check_attributes(
-        library, instance, names, operation=_OPERATION, remedy=_WITHOUT_REPLICATE
+        library, instance, names, operation=_OPERATION, hint=_WITHOUT_REPLICATE
     )
 
 
@@ -275,9 +275,9 @@ class _ReplicaFinder:
         replicated = names_of(self.axes)
         if split == replicated:
             return
-        remedy = f"pass replicate={split}" if split else "omit replicate="
+        hint = f"pass replicate={split}" if split else "omit replicate="
         problem = f"batches are replicated along {replicated}, but the model is split along {split}"
-        raise rank_error(self.where, _OPERATION, problem, remedy)
+        raise rank_error(self.where, _OPERATION, problem, hint)
 
 
 # ---- the Trainer ---------------------------------------------------------------------------------

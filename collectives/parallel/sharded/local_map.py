@@ -397,8 +397,8 @@ def _one_for_each(
         return [dims] * len(values)
     if len(dims) != len(values):
         problem = f"expected {len(values)} entries in {name}, got {dims}"
-        remedy = "give one for each positional argument and for each result"
-        raise _invalid(exchange, problem, remedy)
+        hint = "give one for each positional argument and for each result"
+        raise _invalid(exchange, problem, hint)
     return dims
 
 
@@ -407,8 +407,8 @@ def _negative_dim(x: Tensor, dim: object, name: str, exchange: Exchange) -> int:
     if not isinstance(dim, int) or not -ndim <= dim < ndim:
         shape = tuple(x.shape)
         problem = f"expected a dimension of shape {shape} in {name}, got {dim!r}"
-        remedy = 'use None for an argument without that dimension, and "sum" for such a result'
-        raise _invalid(exchange, problem, remedy)
+        hint = 'use None for an argument without that dimension, and "sum" for such a result'
+        raise _invalid(exchange, problem, hint)
     if dim < 0:
         return dim
     return dim - ndim
@@ -426,8 +426,8 @@ def _check_outputs(outputs: Sequence[object], exchange: Exchange) -> None:
         raise _invalid(exchange, problem, "return numbers as tensors")
 
 
-def _invalid(exchange: Exchange, problem: str, remedy: str) -> CollectivesError:
-    return rank_error(exchange, "local_map", problem, remedy)
+def _invalid(exchange: Exchange, problem: str, hint: str) -> CollectivesError:
+    return rank_error(exchange, "local_map", problem, hint)
 
 
 def _tensors(tree: object) -> list[Tensor]:

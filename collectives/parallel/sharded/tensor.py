@@ -261,11 +261,11 @@ def contents_of(x: Tensor, *, write: bool = False) -> Contents:
 
 
 def unsupported(
-    x: Tensor, problem: str, remedy: str = "call collectives.parallel.full_tensor on it first"
+    x: Tensor, problem: str, hint: str = "call collectives.parallel.full_tensor on it first"
 ) -> CollectivesError:
     """Return the error for an operation that cannot be exact on the sharded tensor ``x``."""
     exchange = contents_of(x).layout.exchange
-    return rank_error(exchange, "ShardedTensor", problem, remedy)
+    return rank_error(exchange, "ShardedTensor", problem, hint)
 
 
 def keep_for_current_stream(values: Sequence[object]) -> None:

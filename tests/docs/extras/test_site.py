@@ -22,7 +22,7 @@ ENTRIES = [
     "collectives.Exchange.join",
     "collectives.Exchange.ring_pass",
     "collectives.Exchange.shift",
-    "collectives.LocalParts.clip_grad_norm_",
+    "collectives.RankLocalParameters.clip_grad_norm_",
     "collectives.Pending.wait",
     "collectives.compat.neighbour_exchange",
     "collectives.functional.shift",

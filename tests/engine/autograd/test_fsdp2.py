@@ -84,13 +84,13 @@ def assert_averages(model: nn.Module, reference: nn.Module, losses: Iterable[Ten
     torch.testing.assert_close(full_gradients(model), full_gradients(reference))
 
 
-def chain_loss(exchange: Exchange, model: nn.Module, *, remedy: bool) -> Tensor:
+def chain_loss(exchange: Exchange, model: nn.Module, *, hint: bool) -> Tensor:
     """Rank 0 passes plain data to ``second``, and the others a tensor from their left neighbor."""
 
     def between(hidden: Tensor) -> Tensor:
         received = exchange.shift(hidden)
         if exchange.rank == 0:
-            return data(0, exchange.device).requires_grad_(remedy)
+            return data(0, exchange.device).requires_grad_(hint)
         return received
 
     return exchange.join(model(data(exchange.rank, exchange.device), between))
@@ -117,11 +117,11 @@ def raises_for(module: str, *, with_grad: str, without_grad: str) -> Any:
 def remedy_and_error(device: str) -> None:
     exchange = Exchange(Ring, RawDDPAdapter())
     model = sharded_net(world_mesh(device))
-    chain_loss(exchange, model, remedy=True).backward()
+    chain_loss(exchange, model, hint=True).backward()
     assert_chain_gradients(model, exchange.size)
 
     model.zero_grad()
-    loss = chain_loss(exchange, model, remedy=False)
+    loss = chain_loss(exchange, model, hint=False)
     with raises_for("'second'", with_grad="[12]", without_grad="0"):
         loss.backward()
     assert full_gradients(model) == [None] * 6
@@ -235,7 +235,7 @@ def test_exchanges_within_rows(rank: int, hybrid: bool) -> None:
 def test_the_error_reaches_both_axes_of_a_hybrid_mesh() -> None:
     exchange = Exchange(Ring, RawDDPAdapter())
     model = sharded_net(init_device_mesh("cpu", (2, 2), mesh_dim_names=("column", "row")))
-    loss = chain_loss(exchange, model, remedy=False)
+    loss = chain_loss(exchange, model, hint=False)
     with raises_for("'second'", with_grad="[12]", without_grad="0"):
         loss.backward()
 
@@ -248,7 +248,7 @@ def test_a_module_that_is_first_used_late_is_compared(rank: int) -> None:
     late = sharded_net()
     for _ in range(fsdp._COMPARED_PASSES + 1):
         exchange.join(early(data(rank), exchange.shift)).backward()
-    loss = chain_loss(exchange, late, remedy=False)
+    loss = chain_loss(exchange, late, hint=False)
     with raises_for("'second'", with_grad="1", without_grad="0"):
         loss.backward()
 
@@ -288,15 +288,15 @@ def test_ranks_that_send_a_constant_raise_in_any_step(
     ring = Exchange(Ring(3, periodic=periodic), RawDDPAdapter())
     model = sharded_net()
 
-    def prepare(hidden: Tensor, *, source: int, remedy: Callable[[Tensor], Tensor]) -> Tensor:
-        return remedy(torch.zeros_like(hidden) if source in frozen else hidden)
+    def prepare(hidden: Tensor, *, source: int, hint: Callable[[Tensor], Tensor]) -> Tensor:
+        return hint(torch.zeros_like(hidden) if source in frozen else hidden)
 
-    def step(remedy: Callable[[Tensor], Tensor]) -> None:
+    def step(hint: Callable[[Tensor], Tensor]) -> None:
         features = []
 
         def between(hidden: Tensor) -> Tensor:
             features.append(hidden)
-            sent = prepare(hidden, source=rank, remedy=remedy)
+            sent = prepare(hidden, source=rank, hint=hint)
             received, _labels = ring.shift((sent, data(rank)))
             return received
 
@@ -304,13 +304,13 @@ def test_ranks_that_send_a_constant_raise_in_any_step(
         loss = model(data(rank), between)
         ring.join(loss + features[0].sum()).backward()  # Every rank must use `first`.
 
-    for remedy in [Tensor.requires_grad_, Tensor.detach] * 2:
-        step(remedy)
+    for hint in [Tensor.requires_grad_, Tensor.detach] * 2:
+        step(hint)
         reference = Net()
         losses = []
         for source in range(3):
             arrives = periodic or source < 2
-            send = partial(prepare, source=source, remedy=remedy if arrives else torch.zeros_like)
+            send = partial(prepare, source=source, hint=hint if arrives else torch.zeros_like)
             losses.append(reference(data(source), send) + reference.first(data(source)).sum())
         assert_averages(model, reference, losses)
 
@@ -389,7 +389,7 @@ def test_inputs_may_differ_while_gradients_are_only_accumulated() -> None:
     exchange = Exchange(Ring, RawDDPAdapter())
     model = sharded_net()
     for is_last in (False, True):
-        loss = chain_loss(exchange, model, remedy=is_last)
+        loss = chain_loss(exchange, model, hint=is_last)
         model.set_requires_gradient_sync(is_last)
         (loss / 2).backward()
     assert_chain_gradients(model, exchange.size)

@@ -97,7 +97,7 @@ def conv(seed: int) -> nn.Conv1d:
     return layer
 
 
-def train_gan(x: Tensor, exchange: Exchange | None = None, remedy: str = "") -> Tensor:
+def train_gan(x: Tensor, exchange: Exchange | None = None, hint: str = "") -> Tensor:
     """Train the discriminator and then the generator on one sample, and return all weights."""
     layers = [conv(i) if exchange is None else halo_conv(exchange, i) for i in range(4)]
     generator = nn.Sequential(layers[0], nn.Tanh(), layers[1])
@@ -114,9 +114,9 @@ def train_gan(x: Tensor, exchange: Exchange | None = None, remedy: str = "") -> 
 
     for _ in range(2):
         fake = generator(x)
-        if exchange is not None and remedy == "join":
+        if exchange is not None and hint == "join":
             fake = exchange.join(fake)
-        optimize(discriminator, discriminator(fake.detach()).sum(), remedy == "retain_graph")
+        optimize(discriminator, discriminator(fake.detach()).sum(), hint == "retain_graph")
         optimize(generator, -discriminator(fake).sum())
     return torch.cat([layer.weight.detach().cpu() for layer in layers])
 
@@ -124,8 +124,8 @@ def train_gan(x: Tensor, exchange: Exchange | None = None, remedy: str = "") -> 
 def gan_with_either_remedy(exchange: Exchange) -> None:
     x = example(0, exchange.size).view(1, 1, -1)
     shard, expected = x.chunk(exchange.size, 2)[exchange.rank].to(exchange.device), train_gan(x)
-    for remedy in ("join", "retain_graph"):
-        found = train_gan(shard, exchange, remedy)
+    for hint in ("join", "retain_graph"):
+        found = train_gan(shard, exchange, hint)
         torch.testing.assert_close(found, expected, rtol=1e-10, atol=1e-10)
 
 

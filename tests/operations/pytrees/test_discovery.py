@@ -302,7 +302,7 @@ def test_unclear_batch_of_any_size_can_only_be_moved(case: str, rows: int) -> No
 
 
 @pytest.mark.parametrize(
-    ("unclear", "remedy", "clear"),
+    ("unclear", "hint", "clear"),
     [
         ((0, 1), r"list\(ids\)", [0, 1]),
         (([1, 2], [3, 4]), r"list\(ids\)", [[1, 2], [3, 4]]),
@@ -313,14 +313,14 @@ def test_unclear_batch_of_any_size_can_only_be_moved(case: str, rows: int) -> No
         ([("p", "q"), {"id": ["r", "s"]}], "as a dict", {"q": ("p", "q"), "d": {"id": ["r", "s"]}}),
     ],
 )
-def test_remedies_for_unclear_rows(unclear: object, remedy: str, clear: object) -> None:
+def test_remedies_for_unclear_rows(unclear: object, hint: str, clear: object) -> None:
     def program(adapter: Adapter, rows: object) -> object:
         exchange = Exchange(Ring, adapter)
         own = exchange.scatter({"x": torch.ones(2), "rows": rows}, 0)
         assert own["rows"] != rows
         return exchange.all_gather(own)["rows"]
 
-    with pytest.raises(ArgumentError, match=rf"at tree\['rows'\] .*{remedy}"):
+    with pytest.raises(ArgumentError, match=rf"at tree\['rows'\] .*{hint}"):
         simulate(2, program, unclear)
     assert simulate(2, program, clear) == [clear] * 2
 

@@ -44,7 +44,7 @@ def assert_refused(model: Any, message: str) -> None:
 @pytest.mark.parametrize("library", [TRANSFORMERS, ACCELERATE, TRL], ids=lambda x: x.name)
 def test_the_installed_libraries_have_all_names(library: Library) -> None:
     pytest.importorskip(library.name)
-    check_library(library, operation="test", remedy="update the table")
+    check_library(library, operation="test", hint="update the table")
 
 
 @pytest.mark.parametrize("library", [TRANSFORMERS, TRL], ids=lambda x: x.name)

@@ -1025,8 +1025,8 @@ def test_a_forgotten_line_in_a_plain_loop_raises(rank: int, tmp_path: Path) -> N
     with launch(tmp_path / "store", rank, 2):
         loop = Loop(tmp_path)
         context_parallel(loop.model, Exchange(Ring, HFTrainerAdapter(loop.accelerator)))
-        remedy = r"HFTrainerAdapter\(accelerator, replicate='ring', model=model\)"
-        with pytest.raises(ExchangeMismatch, match=remedy):
+        hint = r"HFTrainerAdapter\(accelerator, replicate='ring', model=model\)"
+        with pytest.raises(ExchangeMismatch, match=hint):
             loop.run()
 
         loop = Loop(tmp_path)

@@ -127,11 +127,11 @@ def _refuse_if_memory_matters(func: Operator, x: ShardedTensor) -> None:
     """Raise for operators that depend on the memory of an argument without declaring it."""
     is_collective = "c10d" in func.namespace
     if is_collective or func is aten.is_set_to.default:
-        remedy = (
+        hint = (
             "call collectives.parallel.full_tensor on it first. If it is a buffer, which DDP"
             " broadcasts, keep it in a plain attribute instead"
         )
-        raise unsupported(x, f"{func.overloadpacket} needs a plain tensor", remedy)
+        raise unsupported(x, f"{func.overloadpacket} needs a plain tensor", hint)
 
 
 def _gather(x: ShardedTensor) -> _Gathered:
@@ -197,8 +197,8 @@ if hasattr(Tensor, "const_data_ptr"):  # Older versions of torch lack it.
 @function_rule(*_METHODS_THAT_EXPOSE_MEMORY)
 def _refuse_memory_access(func: Function, x: Tensor, /, *args: object, **kwargs: object) -> None:
     name = _METHODS_THAT_EXPOSE_MEMORY[func]
-    remedy = "call collectives.parallel.full_tensor for the whole tensor, or to_local for the shard"
-    raise unsupported(x, f"{name} needs a tensor that has memory of its own", remedy)
+    hint = "call collectives.parallel.full_tensor for the whole tensor, or to_local for the shard"
+    raise unsupported(x, f"{name} needs a tensor that has memory of its own", hint)
 
 
 def _gathered_copy(x: Tensor) -> Tensor:
