@@ -2,7 +2,7 @@
 
 Such a run may be correct: DDP needs only equally many steps, and any hook may stop it in time or
 skip the surplus batches. Nothing tells beforehand whether it will hang, so this only warns.
-The exception is a step that ``when="last"`` makes some ranks skip, while DDP needs all of them.
+The exception is a step that ``mode="max_size"`` makes some ranks skip, while DDP needs all of them.
 """
 
 from __future__ import annotations
@@ -104,9 +104,9 @@ class EvenBatches:
         error = rank_error(
             self._world,
             "fit",
-            'only some ranks skip this training step, because even_steps(when="last") has given'
+            'only some ranks skip this training step, because even_steps(mode="max_size") has given'
             " them None as a batch, so a step that communicates would hang",
-            'pass when="first" for the training loader',
+            'pass mode="min_size" for the training loader',
         )
         if self._has_ddp and self._trainer.lightning_module.automatic_optimization:
             raise error

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from ..exchange import Exchange
 
 T = TypeVar("T")
-When = Literal["first", "last"]
+Mode = Literal["min_size", "max_size"]
 
 _EXHAUSTED: Final = object()  # None cannot be the sentinel, because it is a valid batch.
 _UNSIZED: Final = -1  # Stands in for the length of a loader without len().
@@ -35,7 +35,7 @@ _UNSIZED: Final = -1  # Stands in for the length of a loader without len().
 
 @overload
 def even_steps(
-    loader: DataLoader[T], exchange: Exchange, *, when: When = "first"
+    loader: DataLoader[T], exchange: Exchange, *, mode: Mode = "min_size"
 ) -> DataLoader[T]: ...
 
 
@@ -44,32 +44,32 @@ def even_steps(
     loader: Iterable[T],
     exchange: Exchange,
     *,
-    when: Literal["first"] = "first",
+    mode: Literal["min_size"] = "min_size",
 ) -> Iterable[T]: ...
 
 
 @overload
 def even_steps(
-    loader: Iterable[T], exchange: Exchange, *, when: Literal["last"]
+    loader: Iterable[T], exchange: Exchange, *, mode: Literal["max_size"]
 ) -> Iterable[T | None]: ...
 
 
 def even_steps(
-    loader: Iterable[T], exchange: Exchange, *, when: When = "first"
+    loader: Iterable[T], exchange: Exchange, *, mode: Mode = "min_size"
 ) -> Iterable[T | None]:
     """Wrap ``loader`` so that it yields the same number of batches on every rank.
 
     A wrapped ``DataLoader`` is still an instance of its class. Lightning and Fabric therefore add
     their ``DistributedSampler``, reshuffle it every epoch and checkpoint its state as usual.
 
-    All ranks must iterate, with the same ``when``. If all loaders have a length, the ranks agree on
+    All ranks must iterate, with the same ``mode``. If all loaders have a length, the ranks agree on
     the number of steps when the loop starts, and ``len()`` returns that number. Before the first
     loop, ``len()`` is itself a collective call. If a loader has no length, reads an
     ``IterableDataset`` or can resume in mid-epoch (it has ``load_state_dict``), the ranks agree
     before every step. An agreement takes ``ceil(log3(world_size))`` small CPU exchanges and does
     not synchronize the device.
 
-    Some stateful loaders only start a new epoch once they're exhausted. With ``when="first"``, a
+    Some stateful loaders only start a new epoch once they're exhausted. With ``mode="min_size"``, a
     rank therefore reads and discards its extra batches at the end of the loop, which takes time if
     the lengths differ a lot. torchdata's ``StatefulDataLoader`` doesn't need this. Any other
     stateful loader without a length might be endless, so you get a warning instead.
@@ -83,11 +83,12 @@ def even_steps(
     Args:
         loader: This rank's ``DataLoader``, or any other iterable.
         exchange: An exchange over the ranks that step together.
-        when: With ``"first"``, the loop ends as soon as one rank runs out of batches. With
-            ``"last"``, it ends when all have. An exhausted rank then gets ``None`` and must still
-            take part in the step's exchanges, for example with zeros. The loader of an
+        mode: With ``"min_size"``, the loop ends as soon as one rank runs out of batches. With
+            ``"max_size"``, it ends when all have. An exhausted rank then gets ``None`` and must
+            still take part in the step's exchanges, for example with zeros. The loader of an
             ``IterableDataset`` then has no ``len()``. A Trainer skips the training step of a batch
-            that is ``None``, so use ``"first"`` for its training loader.
+            that is ``None``, so use ``"min_size"`` for its training loader. The names are those of
+            Lightning's ``CombinedLoader`` modes.
 
     Returns:
         An iterable over the batches that also has the attributes of ``loader``.
@@ -98,31 +99,31 @@ def even_steps(
         ExchangeError: If another rank fails or breaks out of its loop.
 
     Example:
-        >>> def program(adapter, when):
+        >>> def program(adapter, mode):
         ...     exchange = Exchange(Ring, adapter)
         ...     batches = ["abc", "ab", "abcd"][exchange.rank]
-        ...     return list(even_steps(batches, exchange, when=when))
-        >>> simulate(3, program, "first")
+        ...     return list(even_steps(batches, exchange, mode=mode))
+        >>> simulate(3, program, "min_size")
         [['a', 'b'], ['a', 'b'], ['a', 'b']]
-        >>> simulate(3, program, "last")
+        >>> simulate(3, program, "max_size")
         [['a', 'b', 'c', None], ['a', 'b', None, None], ['a', 'b', 'c', 'd']]
     """
     if not isinstance(getattr(exchange, "_endpoint", None), Endpoint):
         raise ArgumentError(
             f"even_steps: expected an Exchange, got {exchange!r}. Call even_steps(loader, exchange)"
         )
-    if when not in ("first", "last"):
-        raise ArgumentError(f"even_steps: when must be 'first' or 'last', got {when!r}")
+    if mode not in ("min_size", "max_size"):
+        raise ArgumentError(f"even_steps: mode must be 'min_size' or 'max_size', got {mode!r}")
     if is_instance(loader, "CombinedLoader"):
         raise ArgumentError(
             "even_steps: Lightning cannot shard a wrapped CombinedLoader. Wrap each DataLoader"
             " instead, as in CombinedLoader([even_steps(loader, exchange) for loader in loaders])"
         )
     wrap = _wrap_dataloader if isinstance(loader, DataLoader) else _EvenSteps
-    return wrap(loader, exchange, when)
+    return wrap(loader, exchange, mode)
 
 
-def _wrap_dataloader(loader: Any, exchange: Exchange, when: When) -> Iterable[Any]:
+def _wrap_dataloader(loader: Any, exchange: Exchange, mode: Mode) -> Iterable[Any]:
     """Return a view of ``loader`` that shares its state but iterates in step with other ranks."""
     base: Any = type(loader)
 
@@ -132,7 +133,7 @@ def _wrap_dataloader(loader: Any, exchange: Exchange, when: When) -> Iterable[An
 
         def __new__(cls, *args: Any, **kwargs: Any) -> Any:
             # Lightning and Fabric inject a sampler by calling type(loader)(..., sampler=...).
-            return _wrap_dataloader(base(*args, **kwargs), exchange, when)
+            return _wrap_dataloader(base(*args, **kwargs), exchange, mode)
 
         def __iter__(self) -> Iterator[Any]:
             return iter(self._steps)
@@ -146,22 +147,22 @@ def _wrap_dataloader(loader: Any, exchange: Exchange, when: When) -> Iterable[An
             return self._steps.__wrapped__
 
         def __reduce__(self) -> tuple[Any, ...]:
-            return _wrap_dataloader, (self.__wrapped__, exchange, when)
+            return _wrap_dataloader, (self.__wrapped__, exchange, mode)
 
     view = object.__new__(EvenStepsDataLoader)
     # Lightning would record ordinary assignments and replay them on the loader that it rebuilds.
     object.__setattr__(view, "__dict__", vars(loader))
-    object.__setattr__(view, "_steps", _EvenSteps(loader, exchange, when))
+    object.__setattr__(view, "_steps", _EvenSteps(loader, exchange, mode))
     return view
 
 
 class _EvenSteps:
     """An iterable that yields the same number of items on all ranks."""
 
-    def __init__(self, loader: Any, exchange: Exchange, when: When) -> None:
+    def __init__(self, loader: Any, exchange: Exchange, mode: Mode) -> None:
         self.__wrapped__ = loader
         self._exchange = exchange
-        self._when = when
+        self._mode = mode
         self._num_steps: int | None = None
         self._is_stream = isinstance(getattr(loader, "dataset", None), IterableDataset)
         # Whether len() may differ from the number of batches. Once the ranks have agreed on a
@@ -199,7 +200,7 @@ class _EvenSteps:
     def _start_loader(self) -> Iterator[Any]:
         loader = self.__wrapped__
         had_run_out = resumes_finished_epoch(loader)
-        if self._inexact and self._when == "last":
+        if self._inexact and self._mode == "max_size":
             is_mid_epoch = self._agree("resuming", int(had_run_out is False))
             if had_run_out and is_mid_epoch:
                 return iter(())  # The loader would start its next epoch ahead of the other ranks.
@@ -221,7 +222,7 @@ class _EvenSteps:
             yield batch
         # Exhaust the iterator as a plain loop would, because samplers may update their state then.
         has_extra = length <= num_steps and next(batches, _EXHAUSTED) is not _EXHAUSTED
-        if has_extra and self._when == "last":
+        if has_extra and self._mode == "max_size":
             self._raise_wrong_length(length, "more")
         yield from [None] * (num_steps - length)
 
@@ -236,7 +237,7 @@ class _EvenSteps:
         # A state that is saved now must not resume with the batches that were dropped.
         if mark_epoch_finished(batches):
             return
-        if self._when == "first" and hasattr(self.__wrapped__, "load_state_dict"):
+        if self._mode == "min_size" and hasattr(self.__wrapped__, "load_state_dict"):
             self._drain(batches, has_more=batch is not _EXHAUSTED)
 
     def _drain(self, batches: Iterator[Any], *, has_more: bool) -> None:
@@ -250,7 +251,7 @@ class _EvenSteps:
                 f"even_steps: {type(self.__wrapped__).__name__} is stateful but has no len(), so it"
                 " may be endless and we don't read it to the end on ranks with extra batches. If"
                 " it only starts a new epoch once it's exhausted, those ranks will stay in the old"
-                ' epoch. Give it a __len__, or pass when="last".',
+                ' epoch. Give it a __len__, or pass mode="max_size".',
                 stacklevel=1,
             )
 
@@ -267,7 +268,7 @@ class _EvenSteps:
 
     def _agree_on_length(self) -> int:
         # Lightning stops after len() batches, which must not drop samples if that is an estimate.
-        hide_length = self._is_stream and self._when == "last"
+        hide_length = self._is_stream and self._mode == "max_size"
         length = _UNSIZED
         if not hide_length:
             length = loader_length(self.__wrapped__)
@@ -275,14 +276,14 @@ class _EvenSteps:
 
     @disable_compile
     def _agree(self, topic: str, count: int) -> int:
-        """Return the smallest ("first") or largest ("last") batch count over all ranks.
+        """Return the smallest ("min_size") or largest ("max_size") batch count over all ranks.
 
         The result is ``_UNSIZED`` if any count is.
         """
         exchange = self._exchange
         # An earlier failure must not get the advice below.
         exchange._endpoint.communicator.check_ready()
-        call_key = CallKey("even_steps", format_arguments(when=self._when, topic=topic))
+        call_key = CallKey("even_steps", format_arguments(mode=self._mode, topic=topic))
         try:
             minima, maxima = min_and_max(exchange, call_key, [count, self._inexact])
         except ExchangeError as error:
@@ -295,15 +296,15 @@ class _EvenSteps:
         smallest = minima[0]
         largest, inexact = maxima
         self._inexact = bool(inexact)
-        if self._when == "first" or smallest == _UNSIZED:
+        if self._mode == "min_size" or smallest == _UNSIZED:
             return smallest
         return largest
 
 
 def pads_with_none(loader: object) -> bool:
-    """Return whether a loader is the result of ``even_steps`` with ``when="last"``."""
+    """Return whether a loader is the result of ``even_steps`` with ``mode="max_size"``."""
     steps = getattr(loader, "_steps", loader)
-    return isinstance(steps, _EvenSteps) and steps._when == "last"
+    return isinstance(steps, _EvenSteps) and steps._mode == "max_size"
 
 
 def loader_length(loader: Any) -> int:

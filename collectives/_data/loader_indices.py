@@ -129,7 +129,7 @@ def _to_indices(keys: Any) -> int | list[int]:
 
 
 def _check_count(outputs: Sequence[Any], count: int) -> None:
-    # With when="last", even_steps appends steps that have no batch.
+    # With mode="max_size", even_steps appends steps that have no batch.
     has_too_many = any(output is not None for output in outputs[count:])
     if len(outputs) < count or has_too_many:
         raise SampleError(
@@ -149,6 +149,6 @@ def _check_nothing_dropped(outputs: Sequence[Any], count: int, loader: Any) -> N
     if has_ended_early and len(outputs) == loader_length(loader):
         raise SampleError(
             f"even_steps has dropped {count - len(outputs)} of {count} batches",
-            'pass when="last" to it, and answer a batch that is None by making the same exchanges'
-            " with no rows",
+            'pass mode="max_size" to it, and answer a batch that is None by making the same'
+            " exchanges with no rows",
         )

@@ -30,7 +30,7 @@ from collectives.errors import (
 from collectives.testing import Simulation, simulate
 from tests.support import accelerator
 
-When = Literal["first", "last"]
+Mode = Literal["min_size", "max_size"]
 
 
 def batches(rank: int) -> list[int | None]:
@@ -41,23 +41,23 @@ def batches(rank: int) -> list[int | None]:
 @pytest.mark.sample(7)
 @pytest.mark.usefixtures("payloads")
 @pytest.mark.parametrize("sized", [(True,), (False,), (True, False)], ids=str)
-@pytest.mark.parametrize("when", ["first", "last"])
+@pytest.mark.parametrize("mode", ["min_size", "max_size"])
 @pytest.mark.parametrize("size", [1, 2, 3, 5, 7])
 def test_all_ranks_run_the_same_number_of_steps(
-    size: int, when: When, sized: tuple[bool, ...]
+    size: int, mode: Mode, sized: tuple[bool, ...]
 ) -> None:
     def program(adapter: Adapter) -> list[int | None]:
         exchange = Exchange(Graph(size, [(0, 0)]), adapter)
         local = batches(exchange.rank)
         loader: Any = local if sized[exchange.rank % len(sized)] else iter(local)
         found = []
-        for batch in even_steps(loader, exchange, when=when):
+        for batch in even_steps(loader, exchange, mode=mode):
             exchange.all_reduce(torch.ones(1, requires_grad=True))
             found.append(batch)
         return found
 
     lengths = [len(batches(rank)) for rank in range(size)]
-    steps = min(lengths) if when == "first" else max(lengths)
+    steps = min(lengths) if mode == "min_size" else max(lengths)
     expected = [[*batches(rank), *[None] * steps][:steps] for rank in range(size)]
     assert Simulation(size).run(program) == expected
 
@@ -85,8 +85,8 @@ def test_iterable_dataset_loader_has_no_length() -> None:
     assert len(list(even_steps(stream, Exchange(Ring, RawDDPAdapter(alone=True))))) == 4
 
 
-@pytest.mark.parametrize(("when", "expected"), [("first", 2), ("last", 4)])
-def test_length_of_an_iterable_dataset_is_only_an_estimate(when: When, expected: int) -> None:
+@pytest.mark.parametrize(("mode", "expected"), [("min_size", 2), ("max_size", 4)])
+def test_length_of_an_iterable_dataset_is_only_an_estimate(mode: Mode, expected: int) -> None:
     class Estimated(Stream):
         def __len__(self) -> int:
             return 9
@@ -94,8 +94,8 @@ def test_length_of_an_iterable_dataset_is_only_an_estimate(when: When, expected:
     def program(adapter: Adapter) -> list[int]:
         exchange = Exchange(Ring, adapter)
         loader: Any = range(2) if exchange.rank else DataLoader(Estimated())
-        steps = even_steps(loader, exchange, when=when)
-        assert length_hint(steps, -1) == (2 if when == "first" else -1)
+        steps = even_steps(loader, exchange, mode=mode)
+        assert length_hint(steps, -1) == (2 if mode == "min_size" else -1)
         return [sum(1 for _ in steps) for _epoch in range(2)]
 
     assert simulate(2, program) == [[expected] * 2] * 2
@@ -310,19 +310,19 @@ class WrongLength(list[int]):
         return 5
 
 
-@pytest.mark.sample("ranks=3-3-first-only 3")
+@pytest.mark.sample("ranks=3-3-min_size-only 3")
 @pytest.mark.parametrize(
-    ("count", "when", "actual"),
-    [(3, "first", "only 3"), (3, "last", "only 3"), (7, "last", "more")],
+    ("count", "mode", "actual"),
+    [(3, "min_size", "only 3"), (3, "max_size", "only 3"), (7, "max_size", "more")],
 )
 @pytest.mark.ranks(1, 3)
 def test_a_wrong_length_is_an_error_on_all_ranks(
-    rank: int, world_size: int, count: int, when: When, actual: str
+    rank: int, world_size: int, count: int, mode: Mode, actual: str
 ) -> None:
     exchange, wrong = Exchange(Ring, RawDDPAdapter()), rank == world_size - 1
     error = ArgumentError if wrong else ExchangeError
     with pytest.raises(error, match=f"is 5, but the loader yielded {actual}"):  # noqa: PT012
-        for _ in even_steps(WrongLength(range(count if wrong else 5)), exchange, when=when):
+        for _ in even_steps(WrongLength(range(count if wrong else 5)), exchange, mode=mode):
             exchange.shift(torch.ones(1))
         exchange.all_reduce(torch.ones(1))
 
@@ -335,19 +335,19 @@ def test_arguments_are_validated_before_binding() -> None:
     exchange = Exchange(Ring, TooEarly())
     with pytest.raises(ArgumentError, match="expected an Exchange, got"):
         even_steps([1], [exchange])  # type: ignore[call-overload]
-    with pytest.raises(ArgumentError, match="'first' or 'last', got 'any'"):
-        even_steps([1], exchange, when="any")  # type: ignore[call-overload]
+    with pytest.raises(ArgumentError, match="'min_size' or 'max_size', got 'any'"):
+        even_steps([1], exchange, mode="any")  # type: ignore[call-overload]
     steps = even_steps([1], exchange)
     with pytest.raises(ContextError, match="too early"):
         next(iter(steps))
 
 
-@pytest.mark.parametrize(("when", "expected"), [("first", 3), ("last", 6)])
-def test_len_is_the_agreed_number_of_steps(when: Any, expected: int) -> None:
+@pytest.mark.parametrize(("mode", "expected"), [("min_size", 3), ("max_size", 6)])
+def test_len_is_the_agreed_number_of_steps(mode: Any, expected: int) -> None:
     def program(adapter: Adapter) -> None:
         exchange = Exchange(Ring, adapter)
         data = batches(exchange.rank)
-        steps: Any = even_steps(data, exchange, when=when)
+        steps: Any = even_steps(data, exchange, mode=mode)
         for epoch in range(2):
             if exchange.rank == 0:  # Only rank 0 displays a progress bar.
                 assert len(steps) == expected

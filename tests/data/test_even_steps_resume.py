@@ -36,13 +36,13 @@ class Stream(IterableDataset[int]):
         return itertools.islice(itertools.count(), self.length)
 
 
-def check_resuming(exchange: Exchange, data: Any, when: Any, **options: Any) -> None:
+def check_resuming(exchange: Exchange, data: Any, mode: Any, **options: Any) -> None:
     """Save after each step of an epoch and after its end, and compare what follows."""
 
     def make_loader() -> Any:
         generator = torch.Generator().manual_seed(0)
         loader = StatefulDataLoader(data, collate_fn=sum, generator=generator, **options)
-        return even_steps(loader, exchange, when=when)
+        return even_steps(loader, exchange, mode=mode)
 
     loader = make_loader()
     first, states = [], []
@@ -71,12 +71,12 @@ def check_resuming(exchange: Exchange, data: Any, when: Any, **options: Any) -> 
 
 @pytest.mark.sample(4)
 @pytest.mark.parametrize("size", [1, 2, 3])
-@pytest.mark.parametrize("when", ["first", "last"])
+@pytest.mark.parametrize("mode", ["min_size", "max_size"])
 @pytest.mark.parametrize("kind", [range, Stream])
-def test_resuming_is_exact(size: int, when: str, kind: Any) -> None:
+def test_resuming_is_exact(size: int, mode: str, kind: Any) -> None:
     def program(adapter: Adapter) -> None:
         exchange = Exchange(Ring, adapter)
-        check_resuming(exchange, kind((5, 10, 8)[exchange.rank]), when, batch_size=2)
+        check_resuming(exchange, kind((5, 10, 8)[exchange.rank]), mode, batch_size=2)
 
     simulate(size, program)
 
@@ -93,7 +93,7 @@ def test_dropped_loader_is_freed_at_once() -> None:
 def test_endless_stream_is_not_drained() -> None:
     def program(adapter: Adapter) -> None:
         exchange = Exchange(Ring, adapter)
-        check_resuming(exchange, Stream((None, 3)[exchange.rank]), "first")
+        check_resuming(exchange, Stream((None, 3)[exchange.rank]), "min_size")
 
     simulate(2, program)
 
@@ -111,23 +111,23 @@ def test_dropped_batches_are_not_read() -> None:
 
 @pytest.mark.slow
 @pytest.mark.ranks(1, 2, 3, timeout=100)
-@pytest.mark.parametrize("when", ["first", "last"])
-def test_resuming_with_workers_is_exact(rank: int, when: str) -> None:
+@pytest.mark.parametrize("mode", ["min_size", "max_size"])
+def test_resuming_with_workers_is_exact(rank: int, mode: str) -> None:
     exchange = Exchange(Ring, RawDDPAdapter())
     options = {"num_workers": 1, "multiprocessing_context": "fork"}
     for persistent in (False, True):
         data = range((3, 1, 2)[rank])
-        check_resuming(exchange, data, when, persistent_workers=persistent, **options)
+        check_resuming(exchange, data, mode, persistent_workers=persistent, **options)
 
 
-@pytest.mark.sample("ranks=2-Stream-first")
+@pytest.mark.sample("ranks=2-Stream-min_size")
 @pytest.mark.ranks(2, timeout=100)
-@pytest.mark.parametrize("when", ["first", "last"])
+@pytest.mark.parametrize("mode", ["min_size", "max_size"])
 @pytest.mark.parametrize("kind", [range, Stream])
-def test_workers_resume_from_the_state_of_any_rank(rank: int, when: Any, kind: Any) -> None:
+def test_workers_resume_from_the_state_of_any_rank(rank: int, mode: Any, kind: Any) -> None:
     exchange = Exchange(Ring, RawDDPAdapter())
     options = {"num_workers": 1, "multiprocessing_context": "fork", "collate_fn": sum}
-    loader: Any = even_steps(StatefulDataLoader(kind(3 + 2 * rank), **options), exchange, when=when)
+    loader: Any = even_steps(StatefulDataLoader(kind(3 + 2 * rank), **options), exchange, mode=mode)
     epoch = list(loader)
     states = [None, None]
     dist.all_gather_object(states, loader.state_dict())
@@ -151,14 +151,14 @@ class Recorder(LightningModule):
         return torch.optim.SGD(self.parameters(), 0.1)
 
 
-def resume_trainer(directory: Path, data: Any, when: Any, step: int | None) -> Any:
+def resume_trainer(directory: Path, data: Any, mode: Any, step: int | None) -> Any:
     """Return the batches that follow a checkpoint after ``step``, or else after the first epoch."""
 
     def fit(path: Path | None, **options: Any) -> Any:
         module = Recorder()
         loader = StatefulDataLoader(data, batch_size=2, collate_fn=min)
-        if when is not None:
-            loader = even_steps(loader, module.exchange, when=when)
+        if mode is not None:
+            loader = even_steps(loader, module.exchange, mode=mode)
         make_runtime("Trainer", **options).fit(module, loader, ckpt_path=path)
         return module.seen
 
@@ -179,4 +179,4 @@ def test_trainer_resumes_as_with_even_loaders(
     expected = resume_trainer(tmp_path / "even", kind(5), None, step)
     for shortest in {0, world_size - 1}:
         data = kind(5 if rank == shortest else 10)
-        assert resume_trainer(tmp_path / str(shortest), data, "first", step) == expected
+        assert resume_trainer(tmp_path / str(shortest), data, "min_size", step) == expected

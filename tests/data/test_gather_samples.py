@@ -334,19 +334,19 @@ def test_a_million_file_names() -> None:
 
 
 @pytest.mark.parametrize(
-    ("when", "parts", "evaluated"),
+    ("mode", "parts", "evaluated"),
     [
         (None, [[], [4, 0, 1, 5, 6], [3, 2]], range(7)),
-        ("last", [[], [4, 0, 1, 5, 6], [3, 2]], range(7)),
-        ("first", [[6], [4, 0], [3, 2]], [0, 2, 3, 4, 6]),
+        ("max_size", [[], [4, 0, 1, 5, 6], [3, 2]], range(7)),
+        ("min_size", [[6], [4, 0], [3, 2]], [0, 2, 3, 4, 6]),
     ],
 )
-def test_uneven_loaders(when: Literal["last"] | None, parts: Any, evaluated: Any) -> None:
+def test_uneven_loaders(mode: Literal["max_size"] | None, parts: Any, evaluated: Any) -> None:
     @on_ranks(3)
     def _(exchange: Exchange) -> None:
         loader = DataLoader(samples(7), batch_size=2, sampler=parts[exchange.rank])
-        if when is not None:
-            loader = even_steps(loader, exchange, when=when)
+        if mode is not None:
+            loader = even_steps(loader, exchange, mode=mode)
         expect(evaluate(loader, exchange), evaluated)
 
 
@@ -628,7 +628,7 @@ def test_batch_limits_and_samplers_under_a_trainer(rank: int) -> None:
         expect(module.results.pop(), range(7))
 
     uneven = DataLoader(dataset, sampler=[[6], range(6)][rank])
-    for loader in (uneven, even_steps(uneven, exchange, when="last")):
+    for loader in (uneven, even_steps(uneven, exchange, mode="max_size")):
         trainer = make_trainer(namespace, use_distributed_sampler=False)
         trainer.fit(module, plain, loader)
         expect(module.results.pop(), range(7))
@@ -636,9 +636,11 @@ def test_batch_limits_and_samplers_under_a_trainer(rank: int) -> None:
         expect(module.results.pop(), range(7))
     trainer = make_trainer(namespace, use_distributed_sampler=False)
     outputs = trainer.predict(module, even_steps(uneven, exchange))
-    refused('dropped 5 of 6 batches.*when="last"', outputs, trainer.predict_dataloaders, exchange)
+    refused(
+        'dropped 5 of 6 batches.*mode="max_size"', outputs, trainer.predict_dataloaders, exchange
+    )
     idle = DataLoader(dataset, sampler=[[], range(7)][rank])
-    trainer.test(module, even_steps(idle, exchange, when="last"), verbose=False)
+    trainer.test(module, even_steps(idle, exchange, mode="max_size"), verbose=False)
     expect(module.results.pop(), range(7))
 
     trainer = make_trainer(namespace)

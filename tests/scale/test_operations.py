@@ -173,7 +173,7 @@ def check_evaluation(ring: Exchange) -> None:
     """Evaluate a dataset that doesn't divide evenly across the ranks."""
     count = 2 * ring.size + 3
     ids = torch.arange(ring.rank, count, ring.size)
-    batches = list(even_steps(ids.split(1), ring, when="last"))
+    batches = list(even_steps(ids.split(1), ring, mode="max_size"))
     assert len(batches) == 3
     outputs = [10 * batch.to(ring.device) for batch in batches if batch is not None]
     expected = list(range(0, 10 * count, 10))
