@@ -15,7 +15,7 @@
         └── ExchangeClosed
 
 The first three report invalid usage, and ``ExchangeError`` reports failed communication. A message
-names the operation, the expected and actual values, the rank, and a remedy.
+names the operation, the expected and actual values, the rank, and how to fix it.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class ArgumentError(CollectivesError, ValueError):
 
 
 class CheckpointError(CollectivesError, RuntimeError):
-    """A checkpoint with rank-local parts could not be saved, or does not fit this run."""
+    """A checkpoint with rank-local parameters could not be saved, or does not fit this run."""
 
 
 class ExchangeError(CollectivesError, RuntimeError):

@@ -1,11 +1,14 @@
-"""Samplers, uneven numbers of batches, and the outputs of an evaluation.
+"""Helpers for data loading and evaluation: samplers, uneven inputs and gathering outputs.
 
-``sampler``     ``distributed_sampler``, which gives the same samples to the ranks that split them
-``even_steps``  ``even_steps``, which gives all ranks equally many batches
-``samples``     ``gather_samples``, which returns one row for each sample of any rank, in order
-``columns``     splits the outputs of one rank into their fields
-``records``     turns many small records into a few long tensors, and back
-``ids``         turns the ids into a vector, and finds the first row of each id
-``indices``     finds out which samples a loader has yielded, where that is certain
-``repeats``     compares the rows of an id that occurs more than once
+``sampler``         gives the same samples to the ranks that shard them (``distributed_sampler``)
+``even_steps``      makes every rank run the same number of steps (``even_steps``)
+``gather_samples``  collects one row per sample from all ranks, in order (``gather_samples``)
+
+The remaining modules support ``gather_samples``:
+
+``columns``         splits one rank's outputs into a column per field
+``loader_indices``  recovers the dataset indices of the batches that a loader yielded
+``deduplicate``     reads the sample ids, drops duplicates and computes the sort order
+``row_equality``    checks that a duplicate matches the row we keep, up to rounding
+``packing``         packs many small records into a few long tensors, and unpacks them
 """

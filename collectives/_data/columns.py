@@ -26,24 +26,24 @@ from .._operations.pytrees.flatten import (
     flatten,
     is_tensor_or_array,
     is_value,
-    may_hold_records,
+    may_contain_records,
     open_container,
 )
 from .._utils.duck_typing import is_instance
 from .._utils.precision import cat
 from .._utils.values import to_builtin
-from .packing import layout_of
+from .packing import record_layout
 
 if TYPE_CHECKING:
     from ..exchange import Exchange
 
 NAME = "gather_samples"
-_SAME_FORM = (
+_SAME_SPEC_HINT = (
     "return the same containers, keys and dtypes every time. For shapes that vary, pass"
     " padding_value= for this field, or return a list with a dict for each sample, as in"
     " [{'mask': mask} for mask in masks]"
 )
-_SAMPLES_OR_FIELDS = (
+_SAMPLES_OR_FIELDS_HINT = (
     "for samples, return a list of dicts, as in [{'mask': mask} for mask in masks] or"
     " list(targets). For fields, return a dict, or a tuple of tensors, as in tuple(batch)"
 )
@@ -54,10 +54,10 @@ Column = Tensor | list[Any]
 
 
 class SampleError(Exception):
-    """A reason to refuse the call on all ranks. Its arguments are the problem and a remedy."""
+    """A reason to reject the call on all ranks. Its arguments are the problem and a hint."""
 
 
-class Form(NamedTuple):
+class FieldSpec(NamedTuple):
     """What a node of the outputs must have in common in all batches and on all ranks.
 
     Args:
@@ -85,83 +85,83 @@ class Columns:
     """Collects the outputs of one rank.
 
     Attributes:
-        forms: The form of each container and column, by its path.
+        specs: The spec of each container and column, by its path.
         template: One of the outputs, whose containers the result gets.
     """
 
     def __init__(self, exchange: Exchange, padding_value: object) -> None:
-        self.forms: Mapping[str, Form] = {}
+        self.specs: Mapping[str, FieldSpec] = {}
         self.template: Any = None
         self._exchange = exchange
         self._padding_value = padding_value
-        self._parts: defaultdict[str, list[Any]] = defaultdict(list)
+        self._batches: defaultdict[str, list[Any]] = defaultdict(list)
         self._layouts: set[object] = set()  # The layouts of the records that have been checked.
-        self._tensor_forms: dict[object, Form] = {}  # The same for the tensors of batches.
+        self._tensor_specs: dict[object, FieldSpec] = {}  # The same for the tensors of batches.
 
     def append(self, output: Any, name: str, *, is_batch: bool) -> int:
         """Add the output for a batch or for a single sample, and return its number of rows."""
-        forms = {}
+        specs = {}
         lengths = {}
         for path, node, container in _walk(output, "", is_batch=is_batch):
             if container is not None:
                 if container.unsendable:
-                    flatten(output, self._exchange, NAME)  # This raises, with a remedy.
-                forms[path] = Form("container", type(node).__name__ + container.static)
+                    flatten(output, self._exchange, NAME)  # This raises, with a hint.
+                specs[path] = FieldSpec("container", type(node).__name__ + container.static)
                 continue
-            forms[path], rows = self._read_field(node, name, path, is_batch=is_batch)
+            specs[path], rows = self._read_field(node, name, path, is_batch=is_batch)
             lengths[path] = len(rows)
-            self._parts[path].append(rows)
+            self._batches[path].append(rows)
         if len(set(lengths.values())) > 1:
             problem = f"the fields of {name} have different numbers of rows: {lengths}"
             raise SampleError(problem, "return one row per sample in each")
-        if forms != self.forms:
-            self.forms = merge_forms(forms, self.forms, name, "in earlier outputs")
+        if specs != self.specs:
+            self.specs = merge_specs(specs, self.specs, name, "in earlier outputs")
         self.template = output
         return max(lengths.values(), default=0)
 
     def skeleton(self) -> Any:
         """Return a template that can be sent as plain data, or ``None`` if there is none."""
-        for form in self.forms.values():
-            if form.kind == "container" and form.dtype not in ("dict", "tuple"):
+        for spec in self.specs.values():
+            if spec.kind == "container" and spec.dtype not in ("dict", "tuple"):
                 return None
-        skeleton = rebuild(self.template, dict.fromkeys(self._parts, 0))
+        skeleton = rebuild(self.template, dict.fromkeys(self._batches, 0))
         return skeleton if is_value([skeleton]) else None
 
-    def join(self, path: str, form: Form) -> Column:
-        """Concatenate the batches of a column, given the merged form of all ranks."""
-        parts = self._parts[path]
-        if form.kind in ("list", "strings"):
-            return list(itertools.chain.from_iterable(parts))
-        if form.padding is not None:
-            parts = [_pad(part, form) for part in parts]
-        device = self._exchange.device if form.kind == "accelerator" else "cpu"
-        no_rows = torch.empty((0, *form.row_shape), dtype=getattr(torch, form.dtype), device=device)
-        return cat([no_rows, *parts])
+    def concatenate(self, path: str, spec: FieldSpec) -> Column:
+        """Concatenate the batches of a column, given the merged spec of all ranks."""
+        batches = self._batches[path]
+        if spec.kind in ("list", "strings"):
+            return list(itertools.chain.from_iterable(batches))
+        if spec.padding is not None:
+            batches = [_pad(batch, spec) for batch in batches]
+        device = self._exchange.device if spec.kind == "accelerator" else "cpu"
+        empty = torch.empty((0, *spec.row_shape), dtype=getattr(torch, spec.dtype), device=device)
+        return cat([empty, *batches])
 
     def _read_field(
         self, leaf: Any, name: str, path: str, *, is_batch: bool
-    ) -> tuple[Form, Column]:
-        """Return the form and the rows of a field. Each layout is checked only once."""
+    ) -> tuple[FieldSpec, Column]:
+        """Return the spec and the rows of a field. Each layout is checked only once."""
         layout = None
         if is_batch and type(leaf) is Tensor and not leaf.is_nested:
             layout = (path, leaf.shape, leaf.dtype, leaf.device, leaf.layout)
-        if form := self._tensor_forms.get(layout):
-            return form, leaf
+        if spec := self._tensor_specs.get(layout):
+            return spec, leaf
 
         unchecked = self._select_unchecked(leaf) if type(leaf) is list else leaf
         tensors = _checked_tensors(unchecked, name + path, self._exchange)
-        form, rows = _to_rows(leaf, tensors, name + path, is_batch=is_batch)
+        spec, rows = _to_rows(leaf, tensors, name + path, is_batch=is_batch)
         if isinstance(rows, Tensor):
-            form = form._replace(padding=self._find_padding(path))
+            spec = spec._replace(padding=self._find_padding(path))
         if layout is not None:
-            self._tensor_forms[layout] = form
-        return form, rows
+            self._tensor_specs[layout] = spec
+        return spec, rows
 
     def _select_unchecked(self, items: list[Any]) -> list[Any]:
         """Return the items that have a new layout, or none at all."""
         selected = []
         for item in items:
-            layout = layout_of(item)
+            layout = record_layout(item)
             if layout is None or layout not in self._layouts:
                 self._layouts.add(layout)
                 selected.append(item)
@@ -179,31 +179,35 @@ class Columns:
         raise SampleError(problem, "for several fields, pass a dict with a number for each key")
 
 
-def merge_forms(
-    forms: Mapping[str, Form], earlier: Mapping[str, Form], name: str, where: str
-) -> dict[str, Form]:
-    """Return the forms that hold the rows of both, sorted by path, or raise if they do not fit.
+def merge_specs(
+    specs: Mapping[str, FieldSpec], earlier: Mapping[str, FieldSpec], name: str, where: str
+) -> dict[str, FieldSpec]:
+    """Return specs that cover both inputs, sorted by path, or raise if they're incompatible.
 
     Args:
-        forms: The forms of an output, or of a rank.
-        earlier: The forms merged so far, if any.
+        specs: The specs of an output, or of a rank.
+        earlier: The specs merged so far, if any.
         name: What an error calls the output.
         where: What an error calls the earlier outputs.
     """
-    earlier = earlier or forms
+    earlier = earlier or specs
     merged = {}
-    for path in sorted({*forms, *earlier}):
-        form = forms.get(path)
+    for path in sorted({*specs, *earlier}):
+        spec = specs.get(path)
         other = earlier.get(path)
-        if form is None or other is None or _fixed_part(form) != _fixed_part(other):
-            problem = f"{name}{path} is {form or 'missing'}, but {other or 'missing'} {where}"
-            raise SampleError(problem, _SAME_FORM)
-        if form.row_shape != other.row_shape and not _can_hold_padding(form):
+        if (
+            spec is None
+            or other is None
+            or _padding_invariant_key(spec) != _padding_invariant_key(other)
+        ):
+            problem = f"{name}{path} is {spec or 'missing'}, but {other or 'missing'} {where}"
+            raise SampleError(problem, _SAME_SPEC_HINT)
+        if spec.row_shape != other.row_shape and not _padding_fits_dtype(spec):
             raise SampleError(
-                f"{name}{path} is {form.dtype}, which cannot hold padding_value={form.padding}",
+                f"{name}{path} is {spec.dtype}, which cannot hold padding_value={spec.padding}",
                 "give each field its own, as in padding_value={'tokens': -100, 'mask': 0}",
             )
-        merged[path] = form._replace(row_shape=tuple(map(max, form.row_shape, other.row_shape)))
+        merged[path] = spec._replace(row_shape=tuple(map(max, spec.row_shape, other.row_shape)))
     return merged
 
 
@@ -222,12 +226,12 @@ def _walk(node: Any, path: str, *, is_batch: bool) -> Iterator[tuple[str, Any, C
     """Yield each node but ``None``, with its path and, unless it is a column, its contents."""
     if node is None:
         return
-    holds_rows = type(node) is Tensor or isinstance(node, list)
+    is_column = type(node) is Tensor or isinstance(node, list)
     if is_batch and type(node) is tuple:
         # default_collate may put the strings of a batch into a tuple. Other tuples hold fields,
         # except that one of records is kept whole, so that it can be refused.
-        holds_rows = is_value(node) or may_hold_records(node)
-    container = None if holds_rows else open_container(node)
+        is_column = is_value(node) or may_contain_records(node)
+    container = None if is_column else open_container(node)
     yield path, node, container
     if container is not None:
         for child_path, child in _children(node, container, path).items():
@@ -244,27 +248,29 @@ def _children(node: Any, container: Container, path: str) -> dict[str, Any]:
     return {f"{path}[{key}]": child for key, child in zip(keys, container.children, strict=True)}
 
 
-def _to_rows(leaf: Any, tensors: list[Tensor], name: str, *, is_batch: bool) -> tuple[Form, Column]:
-    """Return the form and the rows of one field of an output, given its checked tensors."""
+def _to_rows(
+    leaf: Any, tensors: list[Tensor], name: str, *, is_batch: bool
+) -> tuple[FieldSpec, Column]:
+    """Return the spec and the rows of one field of an output, given its checked tensors."""
     is_strings = _is_string_array(leaf)
     if is_batch:
         _check_has_rows(leaf, name)
     if not is_strings and not is_tensor_or_array(leaf):
-        return Form("list", "list"), list(leaf) if is_batch else [leaf]
+        return FieldSpec("list", "list"), list(leaf) if is_batch else [leaf]
 
     rows = leaf if is_strings else tensors[0]
     if not is_batch:
         rows = rows[None]
     row_shape = tuple(rows.shape[1:])
     if is_strings:
-        return Form("strings", _STRING_DTYPES[leaf.dtype.kind], row_shape), rows.tolist()
+        return FieldSpec("strings", _STRING_DTYPES[leaf.dtype.kind], row_shape), rows.tolist()
     if isinstance(leaf, np.ndarray):
         kind = "numpy"
     elif rows.is_cpu:
         kind = "cpu"
     else:
         kind = "accelerator"
-    return Form(kind, str(rows.dtype).removeprefix("torch."), row_shape), rows
+    return FieldSpec(kind, str(rows.dtype).removeprefix("torch."), row_shape), rows
 
 
 def _checked_tensors(leaf: Any, name: str, exchange: Exchange) -> list[Tensor]:
@@ -304,13 +310,13 @@ def _check_has_rows(leaf: Any, name: str) -> None:
             " reduction='none', or leave it out. If each output is a dict for one sample,"
             " pass [outputs] with ids=",
         )
-    if _may_hold_fields(leaf):
+    if _may_contain_fields(leaf):
         kind = type(leaf).__name__
         problem = f"cannot tell whether the items of the {kind} {name} are samples or fields"
-        raise SampleError(problem, _SAMPLES_OR_FIELDS)
+        raise SampleError(problem, _SAMPLES_OR_FIELDS_HINT)
 
 
-def _may_hold_fields(leaf: Any) -> bool:
+def _may_contain_fields(leaf: Any) -> bool:
     """Return whether a leaf is a sequence whose items may as well be the fields of a batch."""
     if isinstance(leaf, (Tensor, np.ndarray)) or not leaf:
         return False
@@ -318,30 +324,30 @@ def _may_hold_fields(leaf: Any) -> bool:
         return not is_value(leaf)
     # default_collate puts fields into a list: each is a tensor, or a tuple of strings.
     has_only_strings = all(type(item) is tuple and is_value(item) for item in leaf)
-    return has_only_strings or not may_hold_records(leaf)
+    return has_only_strings or not may_contain_records(leaf)
 
 
-def _fixed_part(form: Form) -> object:
+def _padding_invariant_key(spec: FieldSpec) -> object:
     """Return what padding cannot change. Unlike the number, the text "nan" equals itself."""
-    if form.padding is None:
-        return form
-    return form.kind, form.dtype, len(form.row_shape), str(form.padding)
+    if spec.padding is None:
+        return spec
+    return spec.kind, spec.dtype, len(spec.row_shape), str(spec.padding)
 
 
-def _padding_in_dtype(form: Form) -> Tensor:
+def _padding_in_dtype(spec: FieldSpec) -> Tensor:
     # Unlike torch.tensor, NumPy keeps all the digits of a float.
-    return torch.from_numpy(np.array(form.padding)).to(getattr(torch, form.dtype))
+    return torch.from_numpy(np.array(spec.padding)).to(getattr(torch, spec.dtype))
 
 
-def _can_hold_padding(form: Form) -> bool:
-    padding = _padding_in_dtype(form)
-    return padding.is_floating_point() or padding.item() == form.padding
+def _padding_fits_dtype(spec: FieldSpec) -> bool:
+    padding = _padding_in_dtype(spec)
+    return padding.is_floating_point() or padding.item() == spec.padding
 
 
-def _pad(rows: Tensor, form: Form) -> Tensor:
-    if rows.shape[1:] == form.row_shape:
+def _pad(rows: Tensor, spec: FieldSpec) -> Tensor:
+    if rows.shape[1:] == spec.row_shape:
         return rows
-    padded = rows.new_full((len(rows), *form.row_shape), _padding_in_dtype(form).item())
+    padded = rows.new_full((len(rows), *spec.row_shape), _padding_in_dtype(spec).item())
     corner = tuple(slice(size) for size in rows.shape)
     padded[corner] = rows
     return padded

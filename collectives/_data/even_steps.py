@@ -1,4 +1,4 @@
-"""Data loops that end at the same step on all ranks, even if the ranks have uneven inputs.
+"""Makes a data loop end at the same step on all ranks, even if they have uneven inputs.
 
 A rank that runs out of batches would leave the others waiting in the next exchange. The ranks
 therefore agree on the number of steps: before the loop if all loaders have a length, and before
@@ -167,7 +167,7 @@ class _EvenSteps:
         self._is_stream = isinstance(getattr(loader, "dataset", None), IterableDataset)
         # Whether len() may differ from the number of batches. Once the ranks have agreed on a
         # length, this tells whether that is so on any of them.
-        self._inexact = self._is_stream or hasattr(loader, "load_state_dict")
+        self._is_length_inexact = self._is_stream or hasattr(loader, "load_state_dict")
         if hasattr(loader, "state_dict") and hasattr(loader, "load_state_dict"):
             # Lightning detects these methods with a protocol check, which bypasses __getattr__.
             self.state_dict = loader.state_dict
@@ -193,25 +193,25 @@ class _EvenSteps:
         self._num_steps = self._agree_on_length()
         batches = self._start_loader()
         step = self._exchange._endpoint.communicator.step
-        if self._num_steps == _UNSIZED or self._inexact:
+        if self._num_steps == _UNSIZED or self._is_length_inexact:
             return step.iterate(self._iterate_unsized(batches))
         return step.iterate(self._iterate_sized(batches, self._num_steps))
 
     def _start_loader(self) -> Iterator[Any]:
         loader = self.__wrapped__
-        had_run_out = resumes_finished_epoch(loader)
-        if self._inexact and self._mode == "max_size":
-            is_mid_epoch = self._agree("resuming", int(had_run_out is False))
-            if had_run_out and is_mid_epoch:
+        was_exhausted = resumes_finished_epoch(loader)
+        if self._is_length_inexact and self._mode == "max_size":
+            is_mid_epoch = self._agree("resuming", int(was_exhausted is False))
+            if was_exhausted and is_mid_epoch:
                 return iter(())  # The loader would start its next epoch ahead of the other ranks.
         try:
             return iter(loader)
         except StopIteration:
-            if had_run_out is None:
+            if was_exhausted is None:
                 raise
         # Lightning gives all ranks the state of rank 0, which may lie past the end of this loader.
         loader.next_iter_state = None
-        return iter(loader if had_run_out else ())
+        return iter(loader if was_exhausted else ())
 
     def _iterate_sized(self, batches: Iterator[Any], num_steps: int) -> Iterator[Any]:
         length = len(self.__wrapped__)
@@ -285,7 +285,7 @@ class _EvenSteps:
         exchange._endpoint.communicator.check_ready()
         call_key = CallKey("even_steps", format_arguments(mode=self._mode, topic=topic))
         try:
-            minima, maxima = min_and_max(exchange, call_key, [count, self._inexact])
+            minima, maxima = min_and_max(exchange, call_key, [count, self._is_length_inexact])
         except ExchangeError as error:
             error.args = (
                 f"{error}\nAll ranks must enter an even_steps loop together and leave it at the"
@@ -295,7 +295,7 @@ class _EvenSteps:
             raise
         smallest = minima[0]
         largest, inexact = maxima
-        self._inexact = bool(inexact)
+        self._is_length_inexact = bool(inexact)
         if self._mode == "min_size" or smallest == _UNSIZED:
             return smallest
         return largest

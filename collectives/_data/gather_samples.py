@@ -1,14 +1,15 @@
 """Gathers the outputs of validation, test or prediction, with one row per sample.
 
 Each rank first works alone. It splits its outputs into *columns* (``columns.py``), and finds the id
-of each row, which the caller gives or which is its dataset index (``indices.py``). The ranks then
-share a *manifest*, which includes any error so far, so that all ranks raise together. Only then do
-ids and columns travel.
+of each row, which the caller gives or which is its dataset index (``loader_indices.py``). The ranks
+then share a *manifest*, which includes any error so far, so that all ranks raise together. Only
+then do ids and columns travel.
 
 With 5 samples on 2 ranks, the ids are ``[0, 2, 4]`` and ``[1, 3, 0]``. Rank 1 does not send its
 last row, whose id has occurred before. The rows arrive as 0, 2, 4, 1, 3, and are then sorted
-(``ids.py``). Finally, rank 1 compares its last row with row 0 of the result (``repeats.py``). With
-``dst``, only that rank has the result, so rank 1 sends the row there to be compared.
+(``deduplicate.py``). Finally, rank 1 compares its last row with row 0 of the result
+(``row_equality.py``). With ``dst``, only that rank has the result, so rank 1 sends the row there to
+be compared.
 
 The items of a list may be *records* with tensors of any shapes. They travel by field
 (``packing.py``), in one buffer for each dtype and device.
@@ -36,9 +37,9 @@ from .._utils.compiler import disable_compile
 from .._utils.precision import cat
 from .._utils.reporting import rank_error
 from .._utils.values import format_arguments
-from .columns import NAME, Column, Columns, Form, SampleError, merge_forms, rebuild
-from .deduplicate import ID_PER_ROW, Selection, Vector, read_ids, select_rows
-from .loader_indices import PASS_IDS, describe_dataset, find_indices
+from .columns import NAME, Column, Columns, FieldSpec, SampleError, merge_specs, rebuild
+from .deduplicate import ID_PER_ROW_HINT, RowSelection, Vector, read_ids, select_rows
+from .loader_indices import PASS_IDS_HINT, describe_dataset, find_indices
 from .packing import pack, unpack
 from .row_equality import match_rows
 from .sampler import ReplicatedSampler
@@ -54,12 +55,12 @@ class _SampleManifest(NamedTuple):
     """What a rank tells the others before any rows travel.
 
     Args:
-        error: The problem and the remedy, if this rank has failed.
+        error: The problem and a hint, if this rank has failed.
         dataset: A description of the loader's dataset.
-        split: The options of the ``DistributedSampler``, if there is one.
-        part: The ``rank`` and ``num_replicas`` of that sampler.
-        is_replicated: Whether ranks with the same ``part`` are known to load the same samples.
-        forms: The form of each node of an output, by its path. Empty if this rank has no output.
+        sampler: The options of the ``DistributedSampler``, if there is one.
+        shard: The ``rank`` and ``num_replicas`` of that sampler.
+        is_replicated: Whether ranks with the same ``shard`` are known to load the same samples.
+        specs: The spec of each node of an output, by its path. Empty if this rank has no output.
         skeleton: The containers of an output, if they are plain data.
         num_rows: The number of rows.
         has_int64_ids: Whether the ids can travel as a tensor.
@@ -67,10 +68,10 @@ class _SampleManifest(NamedTuple):
 
     error: tuple[str, str] | None = None
     dataset: str = "ids="
-    split: str = "no DistributedSampler"
-    part: tuple[int, int] | None = None
+    sampler: str = "no DistributedSampler"
+    shard: tuple[int, int] | None = None
     is_replicated: bool = False
-    forms: Mapping[str, Form] = {}
+    specs: Mapping[str, FieldSpec] = {}
     skeleton: Any = None
     num_rows: int = 0
     has_int64_ids: bool = True
@@ -135,7 +136,7 @@ def gather_samples(
         padding_value: If the rows of a tensor or a numeric array differ in shape between batches
             or ranks, fill the end of each dimension with this value. A dict gives a value for each
             field, by its innermost key, as in ``{"input_ids": pad_id, "attention_mask": 0}``.
-        keep: With ``"first"`` on all ranks, the rows of a repeated id may differ, and are not
+        keep: With ``"first"`` on all ranks, rows with the same id may differ, and are not
             compared. By default, the rows must be equal, and NaN equals NaN. A floating-point
             number ``x`` may be off by ``tolerance * (abs(x) + scale)``, where ``scale`` is the
             largest magnitude in its row, but at most 1. The tolerance is 1.6e-2 for bfloat16, 2e-3
@@ -144,7 +145,7 @@ def gather_samples(
         dst: The only rank that gets the result, counted as in :meth:`Exchange.gather`. By default,
             every rank gets it. The other ranks still receive the ids, and they raise errors or warn
             together with ``dst``. With more than 3 ranks, some of them also forward the rows of up
-            to half of the ranks. Unless ``keep="first"``, ``dst`` also receives the repeated rows
+            to half of the ranks. Unless ``keep="first"``, ``dst`` also receives the duplicate rows
             so that it can compare them.
 
     Returns:
@@ -191,11 +192,11 @@ def gather_samples(
         raise rank_error(exchange, NAME, f"keep must be None or 'first', got {keep!r}")
     if dst is not None:
         dst = CollectiveCall(exchange, NAME, None, None).check_root("dst", dst)
-    own = Columns(exchange, padding_value)
-    own_ids = read_ids([])
+    columns = Columns(exchange, padding_value)
+    local_ids = read_ids([])
     cause = None
     try:
-        manifest, own_ids = _read(outputs, ids, loader, own, exchange)
+        manifest, local_ids = _read_local_outputs(outputs, ids, loader, columns, exchange)
     except SampleError as error:
         manifest = _SampleManifest(error=error.args)
     except Exception as error:  # noqa: BLE001 - The others would wait for a rank that raises alone.
@@ -208,49 +209,51 @@ def gather_samples(
     manifests = [_decode_manifest(message, exchange) for message in messages]
     try:
         _check_manifests(manifests)
-        forms, skeleton = _find_structure(manifests)
+        specs, skeleton = _find_structure(manifests)
         counts = [other.num_rows for other in manifests]
-        selection = select_rows(_gather_ids(own_ids, manifests, exchange), counts, exchange.rank)
+        selection = select_rows(_gather_ids(local_ids, manifests, exchange), counts, exchange.rank)
         # Only a DistributedSampler is known to repeat a sample under the same index.
-        if loader is not None and manifest.part is None:
+        if loader is not None and manifest.shard is None:
             _check_no_overlap(selection)
     except SampleError as error:
         raise rank_error(exchange, NAME, *error.args) from cause
 
-    del own_ids  # For narrow rows, the ids are a large share of the memory.
+    del local_ids  # For narrow rows, the ids are a large share of the memory.
     is_receiver = dst in (None, exchange.rank)
-    compares = keep is None and len(selection.repeat_ids) > 0
+    should_compare = keep is None and len(selection.duplicate_ids) > 0
     results = {}
     differences: dict[int, str] = {}
     # The widest column goes first, so that its copies do not add to the results of the others.
-    for path, form in sorted(forms.items(), key=lambda item: -math.prod(item[1].row_shape)):
-        if form.kind == "container":
+    for path, spec in sorted(specs.items(), key=lambda item: -math.prod(item[1].row_shape)):
+        if spec.kind == "container":
             continue
         # Each step replaces the rows, which frees the copy before it.
-        rows = own.join(path, form)
-        repeats = _take(rows, np.flatnonzero(~selection.is_first))
-        if len(repeats) > 0:
+        rows = columns.concatenate(path, spec)
+        duplicates = _take(rows, np.flatnonzero(~selection.is_first))
+        if len(duplicates) > 0:
             rows = _take(rows, np.flatnonzero(selection.is_first))
         rows = _gather(rows, exchange, dst)
         if is_receiver:
             rows = _take(rows, selection.order)
-        if compares:
-            differing = _compare_repeats(repeats, rows, selection, exchange, dst)
+        if should_compare:
+            differing = _compare_duplicates(duplicates, rows, selection, exchange, dst)
             differences |= dict.fromkeys(differing, path)
-        is_array = form.kind in ("numpy", "strings")
-        results[path] = np.asarray(rows, dtype=form.dtype) if is_array else rows
-    if compares:
+        is_array = spec.kind in ("numpy", "strings")
+        results[path] = np.asarray(rows, dtype=spec.dtype) if is_array else rows
+    if should_compare:
         _report_differences(differences, selection, exchange)
-    return rebuild(own.template if own.forms else skeleton, results) if is_receiver else None
+    return (
+        rebuild(columns.template if columns.specs else skeleton, results) if is_receiver else None
+    )
 
 
 # ---- what each rank does alone -------------------------------------------------------------------
 
 
-def _read(
-    outputs: Sequence[Any], ids: object, loader: Any, own: Columns, exchange: Exchange
+def _read_local_outputs(
+    outputs: Sequence[Any], ids: object, loader: Any, columns: Columns, exchange: Exchange
 ) -> tuple[_SampleManifest, Vector]:
-    """Append the outputs to ``own``, and return this rank's manifest and the id of each row."""
+    """Append the outputs to ``columns``, and return this rank's manifest and the id of each row."""
     if not isinstance(outputs, (list, tuple)):
         problem = f"expected a list of outputs, got {type(outputs).__name__}"
         raise SampleError(problem, "append one output per batch, or pass a single one as [output]")
@@ -258,35 +261,35 @@ def _read(
         raise SampleError("expected either ids= or loader=", "pass exactly one of them")
     if loader is None:
         manifest = _SampleManifest()
-        own_ids = _read_with_ids(outputs, ids, own)
+        local_ids = _read_with_ids(outputs, ids, columns)
     else:
-        manifest, own_ids = _read_with_loader(outputs, loader, own, exchange)
+        manifest, local_ids = _read_with_loader(outputs, loader, columns, exchange)
     manifest = manifest._replace(
-        forms=own.forms,
-        skeleton=own.skeleton(),
-        num_rows=len(own_ids),
-        has_int64_ids=own_ids.dtype == np.int64,
+        specs=columns.specs,
+        skeleton=columns.skeleton(),
+        num_rows=len(local_ids),
+        has_int64_ids=local_ids.dtype == np.int64,
     )
-    return manifest, own_ids
+    return manifest, local_ids
 
 
-def _read_with_ids(outputs: Sequence[Any], ids: object, own: Columns) -> Vector:
-    own_ids = read_ids(ids)
+def _read_with_ids(outputs: Sequence[Any], ids: object, columns: Columns) -> Vector:
+    local_ids = read_ids(ids)
     count = 0
     for number, output in enumerate(outputs):
         if output is not None:
-            count += own.append(output, f"outputs[{number}]", is_batch=True)
-    if len(own_ids) != count:
+            count += columns.append(output, f"outputs[{number}]", is_batch=True)
+    if len(local_ids) != count:
         raise SampleError(
-            f"there are {len(own_ids)} ids for {count} rows",
-            f"{ID_PER_ROW}, and join the parts of an id into one string. Each output counts as a"
-            " batch; if it is a dict for one sample, pass them all as [outputs]",
+            f"there are {len(local_ids)} ids for {count} rows",
+            f"{ID_PER_ROW_HINT}, and join the parts of an id into one string. Each output counts"
+            " as a batch; if it is a dict for one sample, pass them all as [outputs]",
         )
-    return own_ids
+    return local_ids
 
 
 def _read_with_loader(
-    outputs: Sequence[Any], loader: Any, own: Columns, exchange: Exchange
+    outputs: Sequence[Any], loader: Any, columns: Columns, exchange: Exchange
 ) -> tuple[_SampleManifest, Vector]:
     steps, distributed = find_indices(outputs, loader, exchange._adapter)
     indices: list[int] = []
@@ -294,11 +297,11 @@ def _read_with_loader(
         if output is None:
             continue
         # With batch_size=None, a step is a single index.
-        count = own.append(output, f"outputs[{number}]", is_batch=isinstance(step, list))
+        count = columns.append(output, f"outputs[{number}]", is_batch=isinstance(step, list))
         batch = step if isinstance(step, list) else [step]
         if count != len(batch):
             problem = f"outputs[{number}] has {count} rows, but its batch has {len(batch)} samples"
-            raise SampleError(problem, f"return one row per sample, or {PASS_IDS}")
+            raise SampleError(problem, f"return one row per sample, or {PASS_IDS_HINT}")
         indices += batch
 
     manifest = _SampleManifest(dataset=describe_dataset(loader.dataset))
@@ -307,8 +310,8 @@ def _read_with_loader(
         if distributed.shuffle:
             options += f", seed={distributed.seed}, epoch={distributed.epoch}"
         manifest = manifest._replace(
-            split=f"DistributedSampler({options})",
-            part=(distributed.rank, distributed.num_replicas),
+            sampler=f"DistributedSampler({options})",
+            shard=(distributed.rank, distributed.num_replicas),
             is_replicated=isinstance(distributed, ReplicatedSampler),
         )
     return manifest, read_ids(indices)
@@ -320,15 +323,15 @@ def _read_with_loader(
 def _encode_manifest(manifest: _SampleManifest) -> bytes:
     """Encode a manifest as plain lists and tuples, because no class can travel."""
     fields = manifest._asdict()
-    fields["forms"] = {path: tuple(form) for path, form in manifest.forms.items()}
+    fields["specs"] = {path: tuple(spec) for path, spec in manifest.specs.items()}
     return encode_values([list(fields.values())])
 
 
 def _decode_manifest(message: bytes, exchange: Exchange) -> _SampleManifest:
     (fields,) = decode_values(exchange, NAME, message, count=1)
     manifest = _SampleManifest(*cast("list[Any]", fields))
-    forms = {path: Form(*form) for path, form in manifest.forms.items()}
-    return manifest._replace(forms=forms)
+    specs = {path: FieldSpec(*spec) for path, spec in manifest.specs.items()}
+    return manifest._replace(specs=specs)
 
 
 def _check_manifests(manifests: list[_SampleManifest]) -> None:
@@ -342,24 +345,25 @@ def _check_manifests(manifests: list[_SampleManifest]) -> None:
             raise SampleError(
                 f"the datasets differ: rank 0 has {first.dataset}, but rank {rank} has"
                 f" {other.dataset}",
-                f"on all ranks, {PASS_IDS}",
+                f"on all ranks, {PASS_IDS_HINT}",
             )
-        if other.split != first.split:
+        if other.sampler != first.sampler:
             raise SampleError(
-                f"the samplers differ: rank 0 has {first.split}, but rank {rank} has {other.split}",
+                f"the samplers differ: rank 0 has {first.sampler}, but rank {rank} has"
+                f" {other.sampler}",
                 "use the same seed and epoch on all ranks, or shuffle=False",
             )
-    if first.part is None:
+    if first.shard is None:
         return
 
-    # No part of a DistributedSampler may be missing, or be repeated by accident.
-    _, num_replicas = first.part
-    parts = [manifest.part[0] for manifest in manifests if manifest.part is not None]
+    # Each of the DistributedSampler's shards must be present, and not duplicated by accident.
+    _, num_replicas = first.shard
+    shards = [manifest.shard[0] for manifest in manifests if manifest.shard is not None]
     if all(manifest.is_replicated for manifest in manifests):
-        parts = list(set(parts))
-    if sorted(parts) == list(range(num_replicas)):
+        shards = list(set(shards))
+    if sorted(shards) == list(range(num_replicas)):
         return
-    problem = f"expected each rank of {first.split} once, got {parts!s:.80}"
+    problem = f"expected each rank of {first.sampler} once, got {shards!s:.80}"
     hint = "pass an Exchange over the ranks that divide the dataset"
     if len(manifests) < num_replicas:  # With ids=, the missing samples would go unnoticed.
         raise SampleError(
@@ -367,33 +371,33 @@ def _check_manifests(manifests: list[_SampleManifest]) -> None:
             f"{hint}, and start all {num_replicas} of them. Under SLURM, --ntasks-per-node must"
             " equal devices=",
         )
-    raise SampleError(problem, f"{hint}, or {PASS_IDS}")
+    raise SampleError(problem, f"{hint}, or {PASS_IDS_HINT}")
 
 
-def _find_structure(manifests: list[_SampleManifest]) -> tuple[Mapping[str, Form], Any]:
-    """Return the forms that hold all outputs, and the skeleton for a rank that has no output."""
-    forms: Mapping[str, Form] = {}
+def _find_structure(manifests: list[_SampleManifest]) -> tuple[Mapping[str, FieldSpec], Any]:
+    """Return the specs that cover all outputs, and the skeleton for a rank that has no output."""
+    specs: Mapping[str, FieldSpec] = {}
     skeleton = None
     idle_ranks = []
     for rank, manifest in enumerate(manifests):
-        if manifest.forms:
-            forms = merge_forms(manifest.forms, forms, f"on rank {rank}, output", "on lower ranks")
+        if manifest.specs:
+            specs = merge_specs(manifest.specs, specs, f"on rank {rank}, output", "on lower ranks")
             skeleton = manifest.skeleton
         else:
             idle_ranks.append(rank)
-    if forms and idle_ranks and skeleton is None:
+    if specs and idle_ranks and skeleton is None:
         raise SampleError(
             f"rank {idle_ranks[0]} has no output, so it does not know the classes of the others",
             "return plain dicts and tuples, or use ids= and give that rank an output with no rows",
         )
-    return forms, skeleton
+    return specs, skeleton
 
 
-def _gather_ids(own: Vector, manifests: list[_SampleManifest], exchange: Exchange) -> Vector:
+def _gather_ids(local_ids: Vector, manifests: list[_SampleManifest], exchange: Exchange) -> Vector:
     """Concatenate the ids of all ranks."""
     if all(manifest.has_int64_ids for manifest in manifests):
-        return _gather_tensor(torch.from_numpy(own), exchange, dst=None).numpy()
-    lines = _gather_json_lines(json.dumps(own.tolist()).encode(), exchange, dst=None)
+        return _gather_tensor(torch.from_numpy(local_ids), exchange, dst=None).numpy()
+    lines = _gather_json_lines(json.dumps(local_ids.tolist()).encode(), exchange, dst=None)
     ids = [key for line in lines for key in json.loads(line)]
     examples = {type(key): key for key in ids}
     if len(examples) > 1:
@@ -402,40 +406,42 @@ def _gather_ids(own: Vector, manifests: list[_SampleManifest], exchange: Exchang
     return np.array(ids, dtype=object)
 
 
-def _check_no_overlap(selection: Selection) -> None:
-    is_shared = selection.first_ranks != selection.repeat_ranks
+def _check_no_overlap(selection: RowSelection) -> None:
+    is_shared = selection.first_ranks != selection.duplicate_ranks
     if is_shared.any():
-        repeat = is_shared.argmax()
+        duplicate = is_shared.argmax()
         raise SampleError(
-            f"ranks {selection.first_ranks[repeat]} and {selection.repeat_ranks[repeat]} both"
-            f" loaded index {selection.repeat_ids[repeat]} without a DistributedSampler, so it may"
-            " or may not be the same sample",
-            f"pass the Trainer's loader, such as trainer.val_dataloaders, or {PASS_IDS}",
+            f"ranks {selection.first_ranks[duplicate]} and {selection.duplicate_ranks[duplicate]}"
+            f" both loaded index {selection.duplicate_ids[duplicate]} without a DistributedSampler,"
+            " so it may or may not be the same sample",
+            f"pass the Trainer's loader, such as trainer.val_dataloaders, or {PASS_IDS_HINT}",
         )
 
 
-def _compare_repeats(
-    repeats: Column, result: Column, selection: Selection, exchange: Exchange, dst: int | None
+def _compare_duplicates(
+    duplicates: Column, result: Column, selection: RowSelection, exchange: Exchange, dst: int | None
 ) -> list[int]:
-    """Return the indices of the repeats that this rank finds to differ from the result."""
-    checkers = selection.repeat_ranks
+    """Return the indices of the duplicates that this rank compared and found to differ."""
+    comparing_ranks = selection.duplicate_ranks
     if dst is not None:
-        checkers = np.full_like(checkers, dst)
-        repeats = _gather(repeats, exchange, dst)
-    indices = np.flatnonzero(checkers == exchange.rank)
-    matches = match_rows(repeats, _take(result, selection.positions[indices]))
+        comparing_ranks = np.full_like(comparing_ranks, dst)
+        duplicates = _gather(duplicates, exchange, dst)
+    indices = np.flatnonzero(comparing_ranks == exchange.rank)
+    matches = match_rows(duplicates, _take(result, selection.positions[indices]))
     return list(indices[np.logical_not(matches)])
 
 
-def _report_differences(own: dict[int, str], selection: Selection, exchange: Exchange) -> None:
-    """Raise or warn on all ranks if a repeat differs. ``own`` has the path of each index."""
-    count = exchange.all_reduce(len(own))
+def _report_differences(
+    differences: dict[int, str], selection: RowSelection, exchange: Exchange
+) -> None:
+    """Raise or warn on all ranks if a duplicate differs. ``differences`` maps indices to paths."""
+    count = exchange.all_reduce(len(differences))
     if count == 0:
         return
 
-    repeat, path = min(exchange.all_gather(sorted(own.items())[:1]))
-    key = selection.repeat_ids.item(repeat)
-    example = f"{key!r} in output{path} on rank {selection.repeat_ranks[repeat]}"
+    duplicate, path = min(exchange.all_gather(sorted(differences.items())[:1]))
+    key = selection.duplicate_ids.item(duplicate)
+    example = f"{key!r} in output{path} on rank {selection.duplicate_ranks[duplicate]}"
     error = rank_error(
         exchange,
         NAME,
@@ -447,8 +453,8 @@ def _report_differences(own: dict[int, str], selection: Selection, exchange: Exc
     )
     # Padded rows differ under a random model, or in a batch of another width. Accelerate pads up to
     # a batch for each rank, which is usually a small share of all rows.
-    repeats_per_id = len(selection.repeat_ids) / len(selection.order)
-    if count >= exchange.size and repeats_per_id >= 0.5:  # A third of the rows repeat.
+    duplicates_per_id = len(selection.duplicate_ids) / len(selection.order)
+    if count >= exchange.size and duplicates_per_id >= 0.5:  # A third of the rows are duplicates.
         raise error
     warnings.warn(str(error), stacklevel=1)
 
@@ -475,19 +481,19 @@ def _gather_tensor(rows: Tensor, exchange: Exchange, dst: int | None) -> Tensor:
     return relay_gather(exchange, NAME, rows, dst)
 
 
-def _gather_json_lines(own: bytes, exchange: Exchange, dst: int | None) -> list[bytes]:
+def _gather_json_lines(line: bytes, exchange: Exchange, dst: int | None) -> list[bytes]:
     """Return the JSON of each rank, which has no line break. In a tensor, it may have any size."""
-    own_bytes = torch.frombuffer(bytearray(own + b"\n"), dtype=torch.uint8)
-    return _gather_tensor(own_bytes, exchange, dst).numpy().tobytes().splitlines()
+    payload = torch.frombuffer(bytearray(line + b"\n"), dtype=torch.uint8)
+    return _gather_tensor(payload, exchange, dst).numpy().tobytes().splitlines()
 
 
-def _gather_list(own_rows: list[Any], exchange: Exchange, dst: int | None) -> list[Any]:
+def _gather_list(local_rows: list[Any], exchange: Exchange, dst: int | None) -> list[Any]:
     """Concatenate the values or records of all ranks."""
-    packed = pack(own_rows)
-    own = flatten_checked(exchange, NAME, packed)
-    lines = _gather_json_lines(encode_tree(packed, own), exchange, dst)
-    trees = [decode_tree(exchange, NAME, line, placeholder=own.spec) for line in lines]
-    tensors = _gather_packed(own.tensors, trees, exchange, dst)
+    packed = pack(local_rows)
+    flat = flatten_checked(exchange, NAME, packed)
+    lines = _gather_json_lines(encode_tree(packed, flat), exchange, dst)
+    trees = [decode_tree(exchange, NAME, line, placeholder=flat.spec) for line in lines]
+    tensors = _gather_packed(flat.tensors, trees, exchange, dst)
     rows = []
     for tree in trees:
         rows += unpack(*unflatten(tree.spec, tensors, tree.values))
@@ -495,12 +501,12 @@ def _gather_list(own_rows: list[Any], exchange: Exchange, dst: int | None) -> li
 
 
 def _gather_packed(
-    own: list[Tensor], trees: list[IncomingTree], exchange: Exchange, dst: int | None
+    tensors: list[Tensor], trees: list[IncomingTree], exchange: Exchange, dst: int | None
 ) -> Iterator[Tensor]:
     """Return the tensors of all ``trees`` in turn, with one gather for each device and dtype."""
-    own_parts = defaultdict(list)
-    for x in own:
-        own_parts[x.is_cpu, str(x.dtype)].append(x.flatten())
+    local_tensors = defaultdict(list)
+    for x in tensors:
+        local_tensors[x.is_cpu, str(x.dtype)].append(x.flatten())
     incoming = []
     lengths = defaultdict(list)
     for tree in trees:
@@ -511,11 +517,11 @@ def _gather_packed(
 
     pieces = {}
     # A rank that receives no trees must also join the gathers for the dtypes of the other ranks.
-    for kind in sorted(set(exchange.all_gather(list(own_parts)))):
+    for kind in sorted(set(exchange.all_gather(list(local_tensors)))):
         is_cpu, dtype_name = kind
         dtype = getattr(torch, dtype_name.removeprefix("torch."))
         empty = torch.empty(0, dtype=dtype, device="cpu" if is_cpu else exchange.device)
-        buffer = _gather_tensor(cat([empty, *own_parts[kind]]), exchange, dst)
+        buffer = _gather_tensor(cat([empty, *local_tensors[kind]]), exchange, dst)
         pieces[kind] = iter(buffer.split_with_sizes(lengths[kind]))
     # Without the copy, saving one record would save the whole buffer.
     return (next(pieces[kind]).view(shape).clone() for kind, shape in incoming)

@@ -1,4 +1,4 @@
-"""Finds the dataset indices of the batches that a loader has yielded, where they are certain.
+"""Recovers the dataset indices of the batches that a loader yielded, or raises if it can't.
 
 A loader keeps no record of its last pass, so its sampler is iterated again. The second iteration
 gives the same indices only for the few classes that this module knows, and tells which batch
@@ -27,10 +27,12 @@ from ..exchange import Adapter
 from .columns import SampleError
 from .even_steps import loader_length
 
-PASS_IDS = "pass ids= instead of loader=, with an integer or a string that identifies each sample"
+PASS_IDS_HINT = (
+    "pass ids= instead of loader=, with an integer or a string that identifies each sample"
+)
 
 # Lightning's DistributedSamplers, whose "dataset" wraps the sampler that they divide.
-_DIVIDERS = ("DistributedSamplerWrapper", "UnrepeatedDistributedSamplerWrapper")
+_DISTRIBUTED_SAMPLER_WRAPPERS = ("DistributedSamplerWrapper", "UnrepeatedDistributedSamplerWrapper")
 
 
 def find_indices(
@@ -56,7 +58,7 @@ def find_indices(
         may_be_reshuffled = distributed.epoch != 0 or runs_loop or is_from_fabric
         if may_be_reshuffled:
             problem = "the sampler shuffles, and its epoch may have changed since the pass began"
-            raise SampleError(problem, f"{PASS_IDS}; or, for evaluation, use shuffle=False")
+            raise SampleError(problem, f"{PASS_IDS_HINT}; or, for evaluation, use shuffle=False")
 
     steps = [_to_indices(keys) for keys in sampler]
     _check_nothing_dropped(outputs, len(steps), loader)
@@ -93,11 +95,13 @@ def _find_sampler(loader: Any) -> Any:
     if hasattr(loader, "__wrapped__"):  # even_steps keeps the order.
         return _find_sampler(loader.__wrapped__)
     if not _iterates_like(loader, DataLoader):
-        raise SampleError(f"expected one plain DataLoader, got {type(loader).__name__}", PASS_IDS)
+        raise SampleError(
+            f"expected one plain DataLoader, got {type(loader).__name__}", PASS_IDS_HINT
+        )
     if isinstance(loader.dataset, IterableDataset):
-        raise SampleError("an IterableDataset has no indices to sort by", PASS_IDS)
+        raise SampleError("an IterableDataset has no indices to sort by", PASS_IDS_HINT)
     if loader.num_workers > 0 and not loader.in_order:
-        raise SampleError("with in_order=False, the order of the batches is unknown", PASS_IDS)
+        raise SampleError("with in_order=False, the order of the batches is unknown", PASS_IDS_HINT)
     if loader.batch_sampler is None:
         return loader.sampler
     return unwrap_lightning_data(loader.batch_sampler)
@@ -110,10 +114,10 @@ def _check_sampler(sampler: Any) -> DistributedSampler[Any] | None:
         return _check_sampler(sampler.sampler)
     if _iterates_like(sampler, SequentialSampler, list, tuple, range):
         return None
-    if name in _DIVIDERS:
+    if name in _DISTRIBUTED_SAMPLER_WRAPPERS:
         _check_sampler(unwrap_lightning_data(sampler.dataset))
     elif not _iterates_like(sampler, DistributedSampler):
-        raise SampleError(f"the order in which the {name} has yielded is unknown", PASS_IDS)
+        raise SampleError(f"the order in which the {name} has yielded is unknown", PASS_IDS_HINT)
     return cast("DistributedSampler[Any]", sampler)
 
 
@@ -134,9 +138,9 @@ def _check_count(outputs: Sequence[Any], count: int) -> None:
     if len(outputs) < count or has_too_many:
         raise SampleError(
             f"there are {len(outputs)} outputs for {count} batches",
-            f"for a partial pass, a pass of your own or a CombinedLoader, {PASS_IDS}. Otherwise,"
-            " append one output per batch, or None to skip it, and clear the list before each pass,"
-            " also after the sanity check. Under a Trainer, pass its loader, such as"
+            f"for a partial pass, a pass of your own or a CombinedLoader, {PASS_IDS_HINT}."
+            " Otherwise, append one output per batch, or None to skip it, and clear the list before"
+            " each pass, also after the sanity check. Under a Trainer, pass its loader, such as"
             " trainer.val_dataloaders",
         )
 

@@ -22,17 +22,17 @@ from .._operations.pytrees.flatten import is_value
 from .._utils.precision import cat
 
 _MAX_ELEMENTS = 2**14  # For a larger tensor, the further copies would cost more than they save.
-_MIN_ROWS = 3  # Fewer records of one layout are sent whole, which is then cheaper.
+_MIN_RECORDS = 3  # Fewer records of one layout are sent whole, which is then cheaper.
 
 
-def layout_of(node: Any) -> Hashable:
+def record_layout(node: Any) -> Hashable:
     """Return all that decides whether and how a record is sent, or ``None`` to send it whole."""
     if type(node) is Tensor and node.numel() <= _MAX_ELEMENTS:
         return node.dtype, node.dim(), node.device, node.layout, node.is_nested
     if type(node) is np.ndarray and node.size <= _MAX_ELEMENTS:
         return node.dtype, node.ndim
     if type(node) is dict and node:
-        fields = tuple(map(layout_of, node.values()))
+        fields = tuple(map(record_layout, node.values()))
         keys = repr(tuple(node))  # The keys themselves would not tell 1 from True.
         return None if None in fields else (keys, fields)
     return "value" if node is None or is_value(node) else None
@@ -40,19 +40,19 @@ def layout_of(node: Any) -> Hashable:
 
 def pack(rows: list[Any]) -> tuple[list[Any], Tensor | None]:
     """Return the fields of each layout and, for several layouts, the position of each row."""
-    layouts = list(map(layout_of, rows))
+    layouts = list(map(record_layout, rows))
     counts = Counter(layouts)
     indices: dict[Hashable, list[int]] = defaultdict(list)
     for index, layout in enumerate(layouts):
-        if layout is not None and counts[layout] >= _MIN_ROWS:
+        if layout is not None and counts[layout] >= _MIN_RECORDS:
             indices[layout].append(index)
         else:  # Plain data may have keys, such as tuples, that a list with tensors cannot send.
             indices["value" if is_value([rows[index]]) else None].append(index)
     groups = []
     order = []
     for layout, selected in indices.items():
-        alike = [rows[index] for index in selected]
-        groups.append(alike if layout in (None, "value") else _to_fields(alike))
+        records = [rows[index] for index in selected]
+        groups.append(records if layout in (None, "value") else _to_fields(records))
         order += selected
     return groups, torch.tensor(order, device="cpu").argsort() if len(groups) > 1 else None
 

@@ -1,4 +1,4 @@
-"""Tells whether a row repeats the first row of its id, so that dropping the row loses nothing.
+"""Checks that a duplicate row matches the first row with its id, so it's safe to drop.
 
 A sample that is evaluated twice is usually in batches of different sizes, whose kernels round
 differently. Floating-point numbers are therefore compared with a tolerance.
@@ -32,7 +32,7 @@ def match_rows(rows: Column, others: Any) -> list[bool]:
     if rows.numel() == 0:
         return [True] * len(rows)
     # A GPU may have no room for the temporaries.
-    x, y = (upcast(part.cpu()).reshape(len(rows), -1) for part in (rows, others))
+    x, y = (upcast(column.cpu()).reshape(len(rows), -1) for column in (rows, others))
     matches = x == y
     if rows.dtype in _TOLERANCES:
         sizes = y.abs().nan_to_num(posinf=0)

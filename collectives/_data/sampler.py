@@ -1,4 +1,4 @@
-"""Data loading for ranks that work on the same samples."""
+"""Builds a ``DistributedSampler`` that gives the same samples to the ranks along a mesh axis."""
 
 from __future__ import annotations
 

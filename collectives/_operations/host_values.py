@@ -43,7 +43,7 @@ MAX_MESSAGE_BYTES = 16 << 20  # The limit for the description and the values of 
 _CPU = torch.device("cpu")
 _LENGTH_BYTES = 8
 _FIRST_BLOCK_BYTES = 512  # A message to a neighbor that fits into this takes a single exchange.
-_BEGINNING_BYTES = _FIRST_BLOCK_BYTES - _LENGTH_BYTES
+_INLINE_BYTES = _FIRST_BLOCK_BYTES - _LENGTH_BYTES
 _MAX_DIMS = 64
 _MAX_EXTENT = 2**56  # Above this product of its sizes, the strides of a tensor could overflow.
 
@@ -119,9 +119,9 @@ def gather_integers(
     shape = (len(group.ranks), len(values))
     table = np.zeros(shape, dtype=np.int64)
     table[group.position] = values
-    own_row = table[group.position].tolist()
+    local_row = table[group.position].tolist()
     rows: list[list[int]] = all_reduce_max(exchange, group, call_key, table).tolist()
-    if rows[group.position] != own_row:
+    if rows[group.position] != local_row:
         problem = "another rank changed this rank's sizes"
         raise reject_metadata(exchange, call_key.operation, problem)
     return rows
@@ -154,9 +154,9 @@ def transpose_sizes(
         plan = Plan(call_key.name, sends, receives, call_key.arguments)
         digits = (offsets + distance // 2) // distance % 3  # In balanced ternary, where 2 is -1.
         moves_back = digits == 2
-        moves_on = digits == 1
-        arrays = [table[moves_back], table[moves_on]]
-        table[moves_back], table[moves_on] = _exchange_arrays(exchange, plan, arrays)
+        moves_forward = digits == 1
+        arrays = [table[moves_back], table[moves_forward]]
+        table[moves_back], table[moves_forward] = _exchange_arrays(exchange, plan, arrays)
         distance *= 3
 
     if table.min() < 0:
@@ -180,7 +180,7 @@ def gather_bytes(
     """
     group = group or full_group(exchange.topology, exchange.rank)
     operation = call_key.operation
-    _check_own_length(exchange, operation, message)
+    _check_local_length(exchange, operation, message)
     rows = gather_integers(exchange, call_key, [len(message)], group)
 
     # The messages are laid end to end. As in gather_integers, each rank fills in only its slot.
@@ -193,8 +193,8 @@ def gather_bytes(
     spec = Spec((total,), torch.uint8)
     check_allocation(exchange, operation, [spec], [_CPU])
     combined = np.zeros(total, dtype=np.uint8)
-    own_slot = slots[group.position]
-    combined[own_slot] = _to_array(message)
+    local_slot = slots[group.position]
+    combined[local_slot] = _to_array(message)
     combined = all_reduce_max(exchange, group, call_key, combined)
     return [combined[slot].tobytes() for slot in slots]
 
@@ -223,9 +223,9 @@ def send_bytes(exchange: ExchangeBase, plan: Plan, messages: Sequence[bytes]) ->
     """
     blocks = []
     for message in messages:
-        _check_own_length(exchange, plan.operation, message)
+        _check_local_length(exchange, plan.operation, message)
         header = len(message).to_bytes(_LENGTH_BYTES, "little")
-        block = header + message[:_BEGINNING_BYTES]
+        block = header + message[:_INLINE_BYTES]
         padded = block.ljust(_FIRST_BLOCK_BYTES, b"\0")
         blocks.append(_to_array(padded))
     any_block = np.empty(_FIRST_BLOCK_BYTES, dtype=np.uint8)
@@ -236,24 +236,24 @@ def send_bytes(exchange: ExchangeBase, plan: Plan, messages: Sequence[bytes]) ->
     for array in _exchange_arrays(exchange, plan, blocks, like):
         block = array.tobytes()
         header = block[:_LENGTH_BYTES]
-        beginning = block[_LENGTH_BYTES:]
+        prefix = block[_LENGTH_BYTES:]
         length = int.from_bytes(header, "little")
         _check_announced_length(exchange, plan.operation, length)
         lengths.append(length)
-        received.append(beginning[:length])
+        received.append(prefix[:length])
 
     long_sends = []
     remainders = []
     for index, message in enumerate(messages):
-        if len(message) > _BEGINNING_BYTES:
+        if len(message) > _INLINE_BYTES:
             long_sends.append(index)
-            remainders.append(_to_array(message[_BEGINNING_BYTES:]))
+            remainders.append(_to_array(message[_INLINE_BYTES:]))
     long_receives = []
     like = []
     for index, length in enumerate(lengths):
-        if length > _BEGINNING_BYTES:
+        if length > _INLINE_BYTES:
             long_receives.append(index)
-            like.append(np.empty(length - _BEGINNING_BYTES, dtype=np.uint8))
+            like.append(np.empty(length - _INLINE_BYTES, dtype=np.uint8))
 
     if long_sends or long_receives:
         second_plan = plan.select(long_sends, long_receives)
@@ -313,7 +313,7 @@ def _is_possible_shape(shape: Sequence[int]) -> bool:
     return extent <= _MAX_EXTENT
 
 
-def _check_own_length(exchange: ExchangeBase, operation: str, message: bytes) -> None:
+def _check_local_length(exchange: ExchangeBase, operation: str, message: bytes) -> None:
     if len(message) > MAX_MESSAGE_BYTES:
         raise rank_error(
             exchange,

@@ -1,15 +1,16 @@
-"""The exchanges that a collective is made of, for the tensors of a call that are on one device.
+"""Provides the basic exchanges that collective algorithms use for the tensors on one device.
 
 Participants are addressed by their position in the group. The names below follow one convention.
 If the pytree ``(a, b)`` with 3 and 4 rows is split between two participants, then::
 
     leaves  = [a, b]                              one tensor for each leaf of the pytree
     lengths = [[2, 1], [2, 2]]                    for each leaf, the rows of each participant
-    parts   = [[a[:2], b[:2]], [a[2:], b[2:]]]    for each participant, its leaves
+    chunks  = [[a[:2], b[:2]], [a[2:], b[2:]]]    for each participant, its leaves
 
-``blocks`` and ``chunks`` are nested like ``parts``. ``expected`` holds the specs of what arrives.
+``blocks`` are received leaves, nested like ``chunks``. ``expected`` holds the specs of what
+arrives.
 
-An algorithm starts its last exchange, and returns a ``Later``: a function that waits for it and
+An algorithm starts its last exchange, and returns a ``WaitFn``: a function that waits for it and
 gives the results. Unless the call is asynchronous, that exchange is already complete.
 """
 
@@ -34,15 +35,15 @@ if TYPE_CHECKING:
     from .host_values import CallKey
 
 T = TypeVar("T")
-Later = Callable[[], T]
+WaitFn = Callable[[], T]
 Leaves = Sequence[Tensor]
 Specs = Sequence[Spec]
 Lengths = Sequence[Sequence[int]]
-Parts = Sequence[Leaves]
-PartSpecs = Sequence[Specs]
+Chunks = Sequence[Leaves]
+ChunkSpecs = Sequence[Specs]
 
 
-class Steps:
+class Primitives:
     """The exchanges that an algorithm can use.
 
     Args:
@@ -101,7 +102,7 @@ class Steps:
         root: int = 0,
         send_lengths: Lengths = (),
         receive_lengths: Lengths = (),
-    ) -> Later[Leaves]:
+    ) -> WaitFn[Leaves]:
         """Run a collective of the backend on each leaf.
 
         The lengths are the ``splits`` of the inputs and of the results (see :class:`Transfer`).
@@ -118,16 +119,18 @@ class Steps:
             receives.append(Transfer(peer, 0, leaf, tree, receive_splits))
         return self._run(tuple(sends), tuple(receives), leaves, expected, collective)
 
-    def direct(self, parts: Parts, expected: PartSpecs, *, are_split: bool = False) -> Later[Parts]:
-        """Send ``parts[i]`` to participant i, and return the leaves received from each.
+    def direct(
+        self, chunks: Chunks, expected: ChunkSpecs, *, are_split: bool = False
+    ) -> WaitFn[Chunks]:
+        """Send ``chunks[i]`` to participant i, and return the leaves received from each.
 
-        This rank's own part may arrive as an alias, so the caller must concatenate or reduce it.
-        So may its gradient if the parts ``are_split`` from a tensor, whose backward concatenates.
+        The local chunk may arrive as an alias, so the caller must concatenate or reduce it.
+        So may its gradient if the chunks ``are_split`` from a tensor, whose backward concatenates.
         The backward of replicas would pass an alias on if the gradients of all peers are absent.
         """
-        outgoing = list(enumerate(parts))
+        outgoing = list(enumerate(chunks))
         incoming = list(enumerate(expected))
-        # Before a later wait, the input could change. The sum of a single part is that part.
+        # Before a later wait, the input could change. The sum of a single chunk is that chunk.
         if self.is_async or self.size == 1:
             return self.send(outgoing, incoming)
         return self.send(outgoing, incoming, aliased_passes=2 if are_split else 1)
@@ -139,22 +142,26 @@ class Steps:
         (received,) = self.send(outgoing, incoming)()
         return received
 
-    def to_root(self, root: int, leaves: Leaves, expected: PartSpecs, elsewhere: Specs) -> Parts:
-        """Send to ``root``. Return the leaves of each participant there, and zeros elsewhere."""
+    def to_root(
+        self, root: int, leaves: Leaves, expected: ChunkSpecs, non_root_specs: Specs
+    ) -> Chunks:
+        """Send to ``root``. Return each participant's leaves there, and zeros on other ranks."""
         outgoing = [(root, leaves)]
-        incoming: Sequence[tuple[int | None, Specs]] = [(None, elsewhere)] if elsewhere else []
+        incoming: Sequence[tuple[int | None, Specs]] = (
+            [(None, non_root_specs)] if non_root_specs else []
+        )
         if self.position == root:
             incoming = list(enumerate(expected))
         return self.send(outgoing, incoming)()
 
-    def from_root(self, root: int, parts: Parts) -> Leaves:
-        """Send ``parts[i]`` from ``root`` to participant i, and return this rank's part."""
-        own = parts[self.position]
+    def from_root(self, root: int, chunks: Chunks) -> Leaves:
+        """Send ``chunks[i]`` from ``root`` to participant i, and return this rank's chunk."""
+        local = chunks[self.position]
         # The others send their placeholder to nobody, to keep it in the graph for DDP and FSDP.
-        outgoing: Sequence[tuple[int | None, Leaves]] = [(None, own)]
+        outgoing: Sequence[tuple[int | None, Leaves]] = [(None, local)]
         if self.position == root:
-            outgoing = list(enumerate(parts))
-        incoming = [(root, specs_of(own))]
+            outgoing = list(enumerate(chunks))
+        incoming = [(root, specs_of(local))]
         (received,) = self.send(outgoing, incoming)()
         return received
 
@@ -164,7 +171,7 @@ class Steps:
         incoming: Sequence[tuple[int | None, Specs]],
         *,
         aliased_passes: int = 0,
-    ) -> Later[Parts]:
+    ) -> WaitFn[Chunks]:
         """Run one exchange, and return the leaves from each source.
 
         Args:
@@ -188,7 +195,7 @@ class Steps:
         receives = _transfers(tuple(sources), -1, *common)
         wait = self._run(sends, receives, tensors, expected, aliased_passes=aliased_passes)
 
-        def by_source() -> Parts:
+        def by_source() -> Chunks:
             received = wait()
             blocks = []
             start = 0
@@ -209,7 +216,7 @@ class Steps:
         native: Native | None = None,
         *,
         aliased_passes: int = 0,
-    ) -> Later[Leaves]:
+    ) -> WaitFn[Leaves]:
         call_key = self._call_key
         plan = Plan(
             call_key.name,
@@ -225,7 +232,7 @@ class Steps:
         endpoint = self._endpoint
         if self.is_async:
             return start_communicate(endpoint, plan, tensors, expected, device=self._device)
-        return ready(communicate(endpoint, plan, tensors, expected, device=self._device))
+        return completed(communicate(endpoint, plan, tensors, expected, device=self._device))
 
 
 @cached_unless_compiling
@@ -249,8 +256,8 @@ def _transfers(
     return tuple(transfers)
 
 
-def ready(results: Leaves) -> Later[Leaves]:
-    """Return the ``Later`` of results that have already arrived."""
+def completed(results: Leaves) -> WaitFn[Leaves]:
+    """Return the ``WaitFn`` of results that have already arrived."""
     return lambda: results
 
 

@@ -76,24 +76,24 @@ class KernelCall(NamedTuple):
 
 @lru_cache(maxsize=_CACHED_PLANS)
 def plan_calls(
-    pattern: MaskPattern, batch_size: int, packs_on: torch.cuda.Stream | None
+    pattern: MaskPattern, batch_size: int, pack_stream: torch.cuda.Stream | None
 ) -> list[list[KernelCall]]:
     """Return the calls for the keys at each position on the ring.
 
     Args:
         pattern: The mask.
         batch_size: The number of samples.
-        packs_on: The stream on which packed calls will run, or None if tiles must not be packed.
+        pack_stream: The stream on which packed calls will run, or None if tiles must not be packed.
             Their indices are copied to the device on this stream, so no other may use them.
     """
     plan = []
-    if packs_on is None:
+    if pack_stream is None:
         for tiles in plan_tiles(pattern):
             calls = [_single_call(tile) for tile in tiles]
             plan.append(calls)
         return plan
 
-    device = packs_on.device
+    device = pack_stream.device
     token_count = batch_size * pattern.lengths[pattern.position]
     max_sequences = token_count // _TOKENS_PER_SEQUENCE
     max_sequences = max(max_sequences, _MIN_SEQUENCE_LIMIT)
@@ -102,7 +102,7 @@ def plan_calls(
     with disable_dispatch_modes():
         for tiles in plan_tiles(pattern):
             packs = _find_packs(tiles, batch_size, max_sequences)
-            calls = [_call_of_pack(pack, batch_size, device) for pack in packs]
+            calls = [_packed_call(pack, batch_size, device) for pack in packs]
             plan.append(calls)
     return plan
 
@@ -158,7 +158,7 @@ class _Span(NamedTuple):
     tokens: range
 
 
-def _call_of_pack(tiles: Sequence[Tile], batch_size: int, device: torch.device) -> KernelCall:
+def _packed_call(tiles: Sequence[Tile], batch_size: int, device: torch.device) -> KernelCall:
     """Return the call in which each sample of each tile is one sequence."""
     if len(tiles) == 1:
         return _single_call(tiles[0])

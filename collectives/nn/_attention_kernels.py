@@ -97,7 +97,7 @@ def select_kernel(query: Tensor, key: Tensor, value: Tensor, *, allows_cudnn: bo
         return _UNFUSED
     for kernel in _cuda_candidates(query, key, value, allows_cudnn=allows_cudnn):
         compare = partial(_compare_dense, kernel)
-        if _passes(kernel.name, compare, query, key, value):
+        if _passes_check(kernel.name, compare, query, key, value):
             return kernel
     return _UNFUSED
 
@@ -108,7 +108,7 @@ def can_pack(kernel: Kernel, query: Tensor, key: Tensor, value: Tensor) -> bool:
         return False
     if is_capturing():  # A replay would read indices that have long been freed.
         return False
-    return _passes("variable-length flash attention", _compare_packed, query, key, value)
+    return _passes_check("variable-length flash attention", _compare_packed, query, key, value)
 
 
 def packed_kernel(lengths: PackedLengths) -> Kernel:
@@ -471,7 +471,7 @@ _TEST_LENGTHS = {True: [(131, 131), (5, 5)], False: [(37, 150), (70, 3)]}
 _RESULT_NAMES = ("the output", "lse", "the query's gradient", "the key's", "the value's")
 
 
-class _Problem(NamedTuple):
+class _CheckConfig(NamedTuple):
     """What a kernel is checked for. It is tested with other lengths and numbers of heads."""
 
     device: torch.device
@@ -488,16 +488,16 @@ class _KernelResults(NamedTuple):
     expected: Tensors
 
 
-def _passes(
+def _passes_check(
     name: str,
-    compare: Callable[[_Problem, bool], _KernelResults],
+    compare: Callable[[_CheckConfig, bool], _KernelResults],
     query: Tensor,
     key: Tensor,
     value: Tensor,
 ) -> bool:
     """Check a kernel for inputs like these. ``compare`` tests it with or without a causal mask."""
     is_grouped = key.size(1) != query.size(1)
-    problem = _Problem(
+    config = _CheckConfig(
         device=query.device,
         dtype=query.dtype,
         head_dim=query.size(3),
@@ -508,32 +508,32 @@ def _passes(
     def compare_all() -> dict[str, tuple[Tensor, Tensor]]:
         results = {}
         for is_causal in _TEST_LENGTHS:
-            actual, expected = compare(problem, is_causal)
+            actual, expected = compare(config, is_causal)
             pairs = zip(actual, expected, strict=True)
             for result, pair in zip(_RESULT_NAMES, pairs, strict=True):
                 results[f"{result} with is_causal={is_causal}"] = pair
         return results
 
     heads = "grouped heads" if is_grouped else "heads"
-    description = f"{name} for {heads} of size {problem.head_dim} and {problem.value_dim}"
+    description = f"{name} for {heads} of size {config.head_dim} and {config.value_dim}"
     return passes_self_check(description, query.device, query.dtype, compare_all)
 
 
 def _compare_dense(
     kernel: Kernel,
-    problem: _Problem,
+    config: _CheckConfig,
     is_causal: bool,  # noqa: FBT001
 ) -> _KernelResults:
     queries, keys = _TEST_LENGTHS[is_causal][0]
-    inputs = _test_inputs(problem, batch_size=2, queries=queries, keys=keys)
-    tiles = [_as_tile(x, problem) for x in inputs]
+    inputs = _test_inputs(config, batch_size=2, queries=queries, keys=keys)
+    tiles = [_as_tile(x, config) for x in inputs]
     actual = _run_test(kernel, tiles, is_causal=is_causal)
     expected = _run_test(_UNFUSED, inputs, is_causal=is_causal)
     return _KernelResults(actual, expected)
 
 
 def _compare_packed(
-    problem: _Problem,
+    config: _CheckConfig,
     is_causal: bool,  # noqa: FBT001
 ) -> _KernelResults:
     query_counts = []
@@ -543,13 +543,13 @@ def _compare_packed(
     for queries, keys in _TEST_LENGTHS[is_causal]:
         query_counts.append(queries)
         key_counts.append(keys)
-        inputs = _test_inputs(problem, batch_size=1, queries=queries, keys=keys)
+        inputs = _test_inputs(config, batch_size=1, queries=queries, keys=keys)
         sequences.append(inputs)
         results.append(_run_test(_UNFUSED, inputs, is_causal=is_causal))
 
-    lengths = PackedLengths.on_device(query_counts, key_counts, problem.device)
+    lengths = PackedLengths.on_device(query_counts, key_counts, config.device)
     kernel = packed_kernel(lengths)
-    packed = [_as_tile(x, problem) for x in _concatenate(sequences)]
+    packed = [_as_tile(x, config) for x in _concatenate(sequences)]
     actual = _run_test(kernel, packed, is_causal=is_causal)
     expected = _concatenate(results)
     return _KernelResults(actual, expected)
@@ -560,30 +560,30 @@ def _concatenate(sequences: Sequence[Tensors]) -> list[Tensor]:
     return [torch.cat(tensors, dim=2) for tensors in zip(*sequences, strict=True)]
 
 
-def _test_inputs(problem: _Problem, batch_size: int, queries: int, keys: int) -> list[Tensor]:
+def _test_inputs(config: _CheckConfig, batch_size: int, queries: int, keys: int) -> list[Tensor]:
     """Return a gradient, query, key and value in float64, which the dtype represents exactly."""
     heads = 4
-    key_heads = 2 if problem.is_grouped else heads
+    key_heads = 2 if config.is_grouped else heads
     shapes = [
-        (batch_size, heads, queries, problem.value_dim),
-        (batch_size, heads, queries, problem.head_dim),
-        (batch_size, key_heads, keys, problem.head_dim),
-        (batch_size, key_heads, keys, problem.value_dim),
+        (batch_size, heads, queries, config.value_dim),
+        (batch_size, heads, queries, config.head_dim),
+        (batch_size, key_heads, keys, config.head_dim),
+        (batch_size, key_heads, keys, config.value_dim),
     ]
     generator = torch.Generator("cpu").manual_seed(0)
     inputs = []
     for shape in shapes:
         x = torch.randn(shape, generator=generator, dtype=torch.float32, device="cpu")
-        rounded = x.to(problem.dtype)
+        rounded = x.to(config.dtype)
         inputs.append(rounded.double())
     return inputs
 
 
-def _as_tile(x: Tensor, problem: _Problem) -> Tensor:
+def _as_tile(x: Tensor, config: _CheckConfig) -> Tensor:
     """Copy a test input to the device. Like a tile, it becomes a slice of a larger tensor."""
     head_dim = x.size(3)
     larger = pad(x, (head_dim, 0, 1, 1))  # This adds channels in front, and a token at each end.
-    larger = larger.to(problem.device, problem.dtype)
+    larger = larger.to(config.device, config.dtype)
     return larger[:, :, 1:-1, head_dim:]
 
 

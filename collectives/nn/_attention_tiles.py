@@ -117,8 +117,8 @@ def plan_tiles(pattern: MaskPattern) -> list[list[Tile]]:
     if not has_band and pattern.documents is None:
         # In this case only, the number of queries may differ from that of the keys.
         everything = slice(None)
-        whole = Tile(batch=everything, queries=everything, keys=everything, mask="full")
-        return [[whole] for _ in pattern.lengths]
+        full_tile = Tile(batch=everything, queries=everything, keys=everything, mask="full")
+        return [[full_tile] for _ in pattern.lengths]
 
     shards = _shard_segments(pattern.lengths, zigzag=pattern.zigzag)
     tiles: list[list[Tile]] = [[] for _ in shards]
@@ -174,18 +174,18 @@ def _locate_documents(pattern: MaskPattern) -> Iterator[_Document]:
     """Yield the documents of all samples, ordered by sample."""
     samples = pattern.documents
     if samples is None:
-        whole_sequence = range(sum(pattern.lengths))
-        yield _Document(batch=slice(None), spans=[whole_sequence])
+        full_sequence = range(sum(pattern.lengths))
+        yield _Document(batch=slice(None), spans=[full_sequence])
         return
 
     if len(set(samples)) == 1:  # Samples with the same documents share their kernel calls.
-        yield from _documents_of_runs(samples[0], batch=slice(None))
+        yield from _documents_from_runs(samples[0], batch=slice(None))
         return
     for index, runs in enumerate(samples):
-        yield from _documents_of_runs(runs, batch=slice(index, index + 1))
+        yield from _documents_from_runs(runs, batch=slice(index, index + 1))
 
 
-def _documents_of_runs(runs: Runs, batch: slice) -> list[_Document]:
+def _documents_from_runs(runs: Runs, batch: slice) -> list[_Document]:
     """Collect the runs with the same ID into one document. Negative IDs are padding."""
     spans_by_id = defaultdict(list)
     start = 0
@@ -199,15 +199,15 @@ def _documents_of_runs(runs: Runs, batch: slice) -> list[_Document]:
 
 def _within(spans: Sequence[range], segments: Sequence[Segment]) -> list[Segment]:
     """Return the parts of the segments that lie in any of the spans."""
-    parts = []
+    overlaps = []
     for positions, offset in segments:
         for span in spans:
             start = max(span.start, positions.start)
             stop = min(span.stop, positions.stop)
             if start < stop:
                 overlap = range(start, stop)
-                parts.append(Segment(overlap, offset))
-    return parts
+                overlaps.append(Segment(overlap, offset))
+    return overlaps
 
 
 # ---- covering the band ---------------------------------------------------------------------------

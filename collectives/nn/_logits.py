@@ -1,10 +1,10 @@
-"""Sums over a rank's rows of the logits of a contrastive loss. Nothing here communicates.
+"""Computes the sums that a contrastive loss needs from the local logits, without communicating.
 
 Large logits are computed in tiles of a few columns, which the backward pass recomputes. A tile has
 all rows, so only the gradient of the rows is a sum over the tiles, and a rank has few rows.
 
 For example, rank 1 holds the pairs 2 to 4 of five, and there is one hard negative. Each ``+`` marks
-the *own* logit of a pair, which lies on the diagonal that starts at the rank's offset of 2::
+a *diagonal* logit, between an image and its paired text. The diagonal starts at the offset 2::
 
                 tile 0    tile 1
                 0 1 2     3 4 negative
@@ -13,7 +13,7 @@ the *own* logit of a pair, which lies on the diagonal that starts at the rank's 
     image 4     . . .     . + .
 
 On a GPU, one pass over a tile takes as long as its matrix multiplication. The gradients of the
-logits, or *slopes*, are therefore written by hand, which saves passes. Both passes consist of
+logits are therefore written by hand, which saves passes. Both passes consist of
 differentiable operations. So double backward works, and ``torch.func``, forward-mode AD and an
 exported program can differentiate the forward pass by themselves.
 
@@ -52,7 +52,7 @@ class Logits(NamedTuple):
         rows: This rank's images, multiplied by the scale.
         columns: The texts and then the hard negatives of all ranks, or the tile's part of them.
         labels: The labels of the global batch, which belong to the first columns of the matrix.
-        offset: The column of the matrix that holds the own logit of the first row.
+        offset: The column of the matrix that holds the first row's diagonal logit.
         start: The column of the matrix at which the tile starts.
     """
 
@@ -67,8 +67,8 @@ class Logits(NamedTuple):
         width = max(_LOGITS_PER_TILE // max(len(self.rows), 1), _MIN_COLUMNS_PER_TILE)
         if len(self.columns) <= width:
             return [self]
-        parts = enumerate(self.columns.split(width))
-        return [self._replace(columns=part, start=index * width) for index, part in parts]
+        chunks = enumerate(self.columns.split(width))
+        return [self._replace(columns=chunk, start=index * width) for index, chunk in chunks]
 
     def compute(self) -> Tensor:
         """Return a new tensor, which may be modified in place."""
@@ -76,30 +76,30 @@ class Logits(NamedTuple):
         # A selective checkpoint may save the product, and then forbids changing it.
         return product.clone() if not is_tracing() and dispatch_modes_active() else product
 
-    def own(self, x: Tensor) -> Tensor:
-        """Return a view of the elements of ``x`` that are in the place of own logits."""
+    def diagonal(self, x: Tensor) -> Tensor:
+        """Return a view of the elements of ``x`` at the positions of the diagonal logits."""
         return x.diagonal(self.offset - self.start)
 
-    def fill_own(self, x: Tensor, value: float) -> Tensor:
-        """Return ``x`` with a value in the place of own logits. This may overwrite ``x``."""
+    def fill_diagonal(self, x: Tensor, value: float) -> Tensor:
+        """Return ``x`` with ``value`` on the diagonal. This may overwrite ``x``."""
         if forward_ad_active():
-            return x.masked_fill(self.own_mask(x), value)
-        self.own(x).fill_(value)
+            return x.masked_fill(self.diagonal_mask(x), value)
+        self.diagonal(x).fill_(value)
         return x
 
-    def own_mask(self, x: Tensor) -> Tensor:
-        """Return which elements of ``x`` are in the place of own logits."""
+    def diagonal_mask(self, x: Tensor) -> Tensor:
+        """Return a mask, shaped like ``x``, that selects the diagonal logits."""
         rows, columns = (torch.arange(size, device=x.device) for size in x.shape)
         return rows[:, None] + self.offset == columns + self.start
 
-    def of_columns(self, x: Tensor) -> Tensor:
+    def slice_columns(self, x: Tensor) -> Tensor:
         """Given one value for each column of the matrix, return the values of the tile."""
         return x[self.start : self.start + len(self.columns)]
 
     def other_positives(self, labels: Tensor) -> Tensor:
         """Return where the row and the column are different pairs with the same label."""
-        mask = labels.narrow(0, self.offset, len(self.rows))[:, None] == self.of_columns(labels)
-        mask = self.fill_own(mask, 0)
+        mask = labels.narrow(0, self.offset, len(self.rows))[:, None] == self.slice_columns(labels)
+        mask = self.fill_diagonal(mask, 0)
         num_negatives = len(self.columns) - mask.size(1)
         return pad(mask, (0, num_negatives))
 
@@ -109,19 +109,21 @@ def _is_transformed() -> bool:
     return transforms_active() or forward_ad_active() or is_tracing()
 
 
-def _backpropagate(ctx: Any, logits: Logits, find_slopes: Callable[[Logits], Tensor]) -> Gradients:
+def _backpropagate(
+    ctx: Any, logits: Logits, compute_grad_logits: Callable[[Logits], Tensor]
+) -> Gradients:
     """Return the gradients of the rows and of the columns, unless they are frozen."""
     grad_rows = None
     grad_columns = []
     with without_autocast(logits.rows):
         for tile in logits.tiles():
-            slopes = find_slopes(tile).to(tile.rows.dtype)
+            grad_logits = compute_grad_logits(tile).to(tile.rows.dtype)
             if ctx.needs_input_grad[0]:
-                part = slopes @ tile.columns
-                grad_rows = part if grad_rows is None else upcast(grad_rows).add_(part)
+                tile_grad = grad_logits @ tile.columns
+                grad_rows = tile_grad if grad_rows is None else upcast(grad_rows).add_(tile_grad)
             if ctx.needs_input_grad[1]:
-                grad_columns.append(slopes.T @ tile.rows)
-            del slopes  # The next tile reuses the memory.
+                grad_columns.append(grad_logits.T @ tile.rows)
+            del grad_logits  # The next tile reuses the memory.
     if len(grad_columns) > 1:
         return grad_rows, torch.cat(grad_columns)
     return grad_rows, next(iter(grad_columns), None)
@@ -131,13 +133,13 @@ def _backpropagate(ctx: Any, logits: Logits, find_slopes: Callable[[Logits], Ten
 
 
 class SoftmaxSums(NamedTuple):
-    """What the softmax loss needs to know about the logits. No sum includes an own logit.
+    """What the softmax loss needs to know about the logits. No sum includes a diagonal logit.
 
     The sum of the exponentials in a row or column is ``total * exp(maximum)``. The maxima only
     prevent an overflow, so they need no gradient.
 
     Attributes:
-        own: The own logits.
+        diagonal: The diagonal logits.
         positives: The sum of the other positives in each column, or no elements without labels.
     """
 
@@ -145,7 +147,7 @@ class SoftmaxSums(NamedTuple):
     column_maxima: Tensor
     row_totals: Tensor
     column_totals: Tensor
-    own: Tensor
+    diagonal: Tensor
     positives: Tensor
 
     def append(self, tile: SoftmaxSums) -> SoftmaxSums:
@@ -157,7 +159,7 @@ class SoftmaxSums(NamedTuple):
             column_maxima=torch.cat([self.column_maxima, tile.column_maxima]),
             row_totals=first + second,
             column_totals=torch.cat([self.column_totals, tile.column_totals]),
-            own=torch.cat([self.own, tile.own]),
+            diagonal=torch.cat([self.diagonal, tile.diagonal]),
             positives=torch.cat([self.positives, tile.positives]),
         )
 
@@ -180,33 +182,33 @@ def _sum_softmax(logits: Logits, num_columns: int) -> tuple[SoftmaxSums, Tensors
     tiles = logits.tiles()
     if len(tiles) == 1:
         return _sum_softmax_tile(logits, num_columns)
-    parts = (_sum_softmax_tile(tile, num_columns)[0] for tile in tiles)
-    return reduce(SoftmaxSums.append, parts), ()
+    tile_sums = (_sum_softmax_tile(tile, num_columns)[0] for tile in tiles)
+    return reduce(SoftmaxSums.append, tile_sums), ()
 
 
 def _sum_softmax_tile(tile: Logits, num_columns: int) -> tuple[SoftmaxSums, Tensors]:
     x = tile.compute()
     dtype = torch.promote_types(x.dtype, torch.float32)
     if tile.labels is not None and _is_transformed():
-        x = x.to(dtype)  # Autograd then adds up the slopes as precisely as _Softmax.backward does.
-    own = tile.own(x).to(dtype, copy=True)
-    positives = own.new_empty(0)
+        x = x.to(dtype)  # Autograd then sums the gradients as precisely as _Softmax.backward does.
+    diagonal = tile.diagonal(x).to(dtype, copy=True)
+    positives = diagonal.new_empty(0)
     if tile.labels is not None:
         positives = torch.where(tile.other_positives(tile.labels), x, 0).sum(0, dtype=dtype)
-    x = _hide_own(tile, x)
+    x = _mask_diagonal(tile, x)
     summed_columns = x[:, : max(num_columns - tile.start, 0)]
     row_maxima = _maxima(x, dim=1)
     column_maxima = _maxima(summed_columns, dim=0)
     by_row, by_column = _exponentiate(x, row_maxima, column_maxima)
     row_totals = by_row.sum(1, dtype=dtype)
     column_totals = by_column.sum(0, dtype=dtype)
-    sums = SoftmaxSums(row_maxima, column_maxima, row_totals, column_totals, own, positives)
+    sums = SoftmaxSums(row_maxima, column_maxima, row_totals, column_totals, diagonal, positives)
     return sums, (by_row, by_column)
 
 
-def _hide_own(tile: Logits, x: Tensor) -> Tensor:
+def _mask_diagonal(tile: Logits, x: Tensor) -> Tensor:
     # With -inf, a row that has no other column would give NaN.
-    return tile.fill_own(x, torch.finfo(x.dtype).min)
+    return tile.fill_diagonal(x, torch.finfo(x.dtype).min)
 
 
 def _maxima(x: Tensor, dim: int) -> Tensor:
@@ -249,31 +251,33 @@ class _Softmax(torch.autograd.Function):
         rows, columns, labels, row_maxima, column_maxima, *exponentials = ctx.saved_tensors
         # If this rank ignores its loss, only the sums of the columns have gradients.
         grad = SoftmaxSums(*grads)
-        # With labels, two terms almost cancel in the slope of a positive, so neither is rounded.
+        # With labels, two terms almost cancel in a positive's gradient, so neither is rounded.
         dtype = rows.dtype if labels is None else torch.promote_types(rows.dtype, torch.float32)
         row_weights = _or_zeros(grad.row_totals, row_maxima).to(dtype)
         column_weights = _or_zeros(grad.column_totals, column_maxima).to(dtype)
-        own_slopes = _or_zeros(grad.own, row_maxima)
+        grad_diagonal = _or_zeros(grad.diagonal, row_maxima)
 
-        def find_slopes(tile: Logits) -> Tensor:
+        def compute_grad_logits(tile: Logits) -> Tensor:
             # The saved exponentials have no graph, which double backward needs.
             if exponentials and not torch.is_grad_enabled():
                 by_row, by_column = exponentials
             else:
-                x = _hide_own(tile, tile.compute())
-                by_row, by_column = _exponentiate(x, row_maxima, tile.of_columns(column_maxima))
-            slopes: Tensor = by_row * row_weights[:, None]
-            summed_columns = slopes.narrow(1, 0, by_column.size(1))
-            summed_columns.addcmul_(by_column, tile.of_columns(column_weights))
+                x = _mask_diagonal(tile, tile.compute())
+                by_row, by_column = _exponentiate(x, row_maxima, tile.slice_columns(column_maxima))
+            grad_logits: Tensor = by_row * row_weights[:, None]
+            summed_columns = grad_logits.narrow(1, 0, by_column.size(1))
+            summed_columns.addcmul_(by_column, tile.slice_columns(column_weights))
             if labels is not None and grad.positives is not None:
-                slopes.addcmul_(tile.other_positives(labels), tile.of_columns(grad.positives))
-            own = tile.own(slopes)
+                grad_logits.addcmul_(
+                    tile.other_positives(labels), tile.slice_columns(grad.positives)
+                )
+            diagonal = tile.diagonal(grad_logits)
             first_row = max(tile.start - tile.offset, 0)
-            own.copy_(own_slopes[first_row:][: len(own)])
-            return slopes
+            diagonal.copy_(grad_diagonal[first_row:][: len(diagonal)])
+            return grad_logits
 
         logits = Logits(rows, columns, labels, ctx.offset)
-        return *_backpropagate(ctx, logits, find_slopes), None, None
+        return *_backpropagate(ctx, logits, compute_grad_logits), None, None
 
 
 def _or_zeros(grad: Tensor | None, like: Tensor) -> Tensor:
@@ -311,8 +315,8 @@ def _negate_positives(tile: Logits, x: Tensor) -> Tensor:
     if tile.labels is not None:
         x = torch.where(tile.other_positives(tile.labels), -x, x)
     if forward_ad_active():
-        return torch.where(tile.own_mask(x), -x, x)
-    tile.own(x).neg_()
+        return torch.where(tile.diagonal_mask(x), -x, x)
+    tile.diagonal(x).neg_()
     return x
 
 
@@ -333,17 +337,17 @@ class _Sigmoid(torch.autograd.Function):
         rows, columns, labels, bias, saved = ctx.saved_tensors
         tile_sums: list[Tensor] = []
 
-        def find_slopes(tile: Logits) -> Tensor:
+        def compute_grad_logits(tile: Logits) -> Tensor:
             signed = saved
             if signed is None or torch.is_grad_enabled():
                 signed = _negate_positives(tile, tile.compute() + bias)
-            slopes = torch.ops.aten.softplus_backward(grad, signed, 1, _SOFTPLUS_THRESHOLD)
-            slopes = _negate_positives(tile, slopes)
+            grad_logits = torch.ops.aten.softplus_backward(grad, signed, 1, _SOFTPLUS_THRESHOLD)
+            grad_logits = _negate_positives(tile, grad_logits)
             if ctx.needs_input_grad[-1]:
-                tile_sums.append(slopes.sum())
-            return slopes
+                tile_sums.append(grad_logits.sum())
+            return grad_logits
 
         logits = Logits(rows, columns, labels, ctx.offset)
-        grad_rows, grad_columns = _backpropagate(ctx, logits, find_slopes)
+        grad_rows, grad_columns = _backpropagate(ctx, logits, compute_grad_logits)
         grad_bias = reduce(torch.add, tile_sums)[None] if tile_sums else None
         return grad_rows, grad_columns, None, grad_bias

@@ -23,11 +23,11 @@ if TYPE_CHECKING:
     # Returns, for the name of each result, the kernel's value and the expected one.
     Comparison = Callable[[], Mapping[str, tuple[Tensor, Tensor]]]
 
-# Rounding gives relative errors of about the dtype's epsilon, and a fault gives errors near 1.
+# Rounding gives relative errors of about the dtype's epsilon, and a bug gives errors near 1.
 _TOLERANCE_IN_EPSILONS = 4
 _MIN_TOLERANCE = 5e-3  # float32 kernels may compute in TF32.
 
-_verdicts: dict[tuple[str, torch.device, torch.dtype], bool] = {}
+_cached_results: dict[tuple[str, torch.device, torch.dtype], bool] = {}
 
 
 def passes_self_check(
@@ -46,25 +46,25 @@ def passes_self_check(
         compare: Runs the kernel and its reference.
     """
     key = (kernel, device, dtype)
-    if key in _verdicts:
-        return _verdicts[key]
+    if key in _cached_results:
+        return _cached_results[key]
     if is_capturing():
         return False  # The host cannot read a result now.
 
-    fault = _find_fault(device, dtype, compare)
-    _verdicts[key] = fault is None
-    if fault is not None:
+    failure = _find_failure(device, dtype, compare)
+    _cached_results[key] = failure is None
+    if failure is not None:
         warnings.warn(
-            f"{kernel} failed its self-check for {dtype} on {device}: {fault}. A slower kernel is"
+            f"{kernel} failed its self-check for {dtype} on {device}: {failure}. A slower kernel is"
             " used instead, so results are not affected. Please report this, with the output of"
             " `python -m collectives doctor`",
             KernelWarning,
             stacklevel=1,
         )
-    return fault is None
+    return failure is None
 
 
-def _find_fault(device: torch.device, dtype: torch.dtype, compare: Comparison) -> str | None:
+def _find_failure(device: torch.device, dtype: torch.dtype, compare: Comparison) -> str | None:
     tolerance = max(_MIN_TOLERANCE, _TOLERANCE_IN_EPSILONS * torch.finfo(dtype).eps)
     # A selective checkpoint would expect these operators again in its recomputation.
     with disable_dispatch_modes(), torch.no_grad(), torch.autocast(device.type, enabled=False):

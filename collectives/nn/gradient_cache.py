@@ -24,7 +24,7 @@ from .._utils.capture import is_capturing
 from .._utils.compiler import disable_compile
 from .._utils.torch_internals import pytree
 from ..errors import ArgumentError
-from ._gradient_cache_checks import EncoderWatch, cache_error, reporting_modules_to
+from ._gradient_cache_checks import EncoderChecker, cache_error, hook_module_calls
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 # An argument of one of these types cannot hold a value for each sample.
-_CONSTANTS = (type(None), int, float, str, torch.dtype, torch.device, nn.Module)
+_UNBATCHED_TYPES = (type(None), int, float, str, torch.dtype, torch.device, nn.Module)
 
 
 @disable_compile
@@ -113,7 +113,7 @@ def _run_chunks(
     encoder: Callable[..., T], chunk_size: int, args: tuple[Any, ...], kwargs: dict[str, Any]
 ) -> T:
     """Run each chunk in a checkpoint, and concatenate the outputs."""
-    watch = EncoderWatch(encoder)
+    checker = EncoderChecker(encoder)
     inputs = (args, kwargs)
     tensors = _batched_tensors(inputs)
     # The containers are copied now, because the caller may change them before the backward pass.
@@ -124,20 +124,24 @@ def _run_chunks(
     for chunk in zip(*splits, strict=True):
         # If the chunks shared autocast's copy of a weight, they would sum its gradient in 16 bits.
         torch.clear_autocast_cache()
-        with watch.watching():
-            output = _checkpoint_to_the_end(_Chunk(encoder, inputs, watch), chunk, watch)
+        with checker.checking():
+            output = _checkpoint_without_early_stop(
+                _Chunk(encoder, inputs, checker), chunk, checker
+            )
         if isinstance(output, ArgumentError):
             raise output
-        watch.check_graph(outputs=_batched_tensors(output), inputs=chunk)
+        checker.check_graph(outputs=_batched_tensors(output), inputs=chunk)
         outputs.append(output)
-    watch.end_first_pass()
+    checker.end_first_pass()
 
     pieces = [_batched_tensors(output) for output in outputs]
     concatenated = [torch.cat(column) for column in zip(*pieces, strict=True)]
     return _replace_batched_tensors(cast("T", outputs[0]), concatenated)
 
 
-def _checkpoint_to_the_end(function: _Chunk, chunk: Sequence[Tensor], watch: EncoderWatch) -> Any:
+def _checkpoint_without_early_stop(
+    function: _Chunk, chunk: Sequence[Tensor], checker: EncoderChecker
+) -> Any:
     """Run a checkpoint whose second pass reaches the outputs, so that they can be compared."""
     # In torch 2.8, checkpoint() has no argument early_stop.
     with ExitStack() as setting:
@@ -147,7 +151,7 @@ def _checkpoint_to_the_end(function: _Chunk, chunk: Sequence[Tensor], watch: Enc
             setting.close()  # It is global, and must not apply to the encoder's own checkpoints.
             return function(*tensors)
 
-        context_fn = partial(_checkpoint_contexts, watch)
+        context_fn = partial(_checkpoint_contexts, checker)
         return checkpoint(run, *chunk, use_reentrant=False, context_fn=context_fn)
 
 
@@ -158,17 +162,17 @@ class _Chunk:
         self,
         encoder: Callable[..., object],
         inputs: tuple[tuple[Any, ...], dict[str, Any]],
-        watch: EncoderWatch,
+        checker: EncoderChecker,
     ) -> None:
         self._encoder = encoder
         self._inputs = inputs
-        self._watch = watch
+        self._checker = checker
         self._first_outputs: dict[int, Tensor] | None = None
 
     def __call__(self, *chunk: Tensor) -> object:
         if self._first_outputs is not None:
             output = self._encode(chunk)
-            self._watch.check_outputs(self._first_outputs, _batched_tensors(output))
+            self._checker.check_outputs(self._first_outputs, _batched_tensors(output))
             return output
 
         try:
@@ -177,7 +181,7 @@ class _Chunk:
             # In torch 2.9, a checkpoint that raises keeps its hooks while the traceback is alive.
             # In a notebook, they would corrupt the next attempt. The caller raises this instead.
             return error
-        self._first_outputs = self._watch.outputs_to_compare(_batched_tensors(output))
+        self._first_outputs = self._checker.outputs_to_compare(_batched_tensors(output))
         return output
 
     def _encode(self, chunk: Sequence[Tensor]) -> object:
@@ -220,7 +224,7 @@ def _check_inputs(args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
 
 
 def _check_input(leaf: object) -> object:
-    if not isinstance(leaf, (Tensor, *_CONSTANTS)):
+    if not isinstance(leaf, (Tensor, *_UNBATCHED_TYPES)):
         raise cache_error(
             f"cannot split {_describe(leaf)} into chunks",
             "convert it to a tensor if it has a value for each sample, and otherwise bind it to the"
@@ -322,23 +326,23 @@ class _ChunkedModule(nn.Module):
 
 
 def _checkpoint_contexts(
-    watch: EncoderWatch,
+    checker: EncoderChecker,
 ) -> tuple[AbstractContextManager[None], AbstractContextManager[None]]:
     """Return the contexts of the two passes. A checkpoint calls this just before the first."""
-    return nullcontext(), _SecondPass(watch)
+    return nullcontext(), _SecondPass(checker)
 
 
 class _SecondPass:
     """The context in which a chunk runs again. With ``retain_graph``, it is entered repeatedly."""
 
-    def __init__(self, watch: EncoderWatch) -> None:
-        self._watch = watch
+    def __init__(self, checker: EncoderChecker) -> None:
+        self._checker = checker
         self._first_pass_states = _RandomStates()
         self._cleanup = ExitStack()
 
     def __enter__(self) -> None:
         # Without the hook of the first pass, a compiled encoder would run a different graph.
-        self._cleanup.enter_context(reporting_modules_to(self._watch))
+        self._cleanup.enter_context(hook_module_calls(self._checker))
         self._cleanup.callback(_RandomStates().restore)
         self._first_pass_states.restore()
 

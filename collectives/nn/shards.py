@@ -1,4 +1,4 @@
-"""Parameters of which each rank stores a slice, such as experts beside a trunk under FSDP2."""
+"""Implements ``local_shard``, for ``DTensor`` parameters such as experts in an FSDP2 model."""
 
 from __future__ import annotations
 

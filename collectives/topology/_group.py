@@ -1,4 +1,4 @@
-"""The ranks that take part in an operation, and the position of this rank among them."""
+"""Finds the ranks that take part in an operation, and this rank's position among them."""
 
 from __future__ import annotations
 

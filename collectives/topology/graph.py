@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 Edges = tuple[tuple[int, int], ...]
 Weights = tuple[float, ...]
 T = TypeVar("T")
-ROUNDING = 1e-9  # The tolerance for weights that must sum to 1.
+WEIGHT_TOLERANCE = 1e-9  # The tolerance for weights that must sum to 1.
 
 
 @dataclass(frozen=True, slots=True)
@@ -180,7 +180,7 @@ def check_sequence(operation: str, name: str, values: Iterable[T]) -> tuple[T, .
 
 
 def _rows_sum_to_one(matrix: NDArray[np.float64]) -> bool:
-    return np.allclose(matrix.sum(axis=1), 1, rtol=0, atol=ROUNDING)
+    return np.allclose(matrix.sum(axis=1), 1, rtol=0, atol=WEIGHT_TOLERANCE)
 
 
 def _columns_sum_to_one(matrix: NDArray[np.float64]) -> bool:
@@ -493,7 +493,7 @@ def _default_self_weights(size: int, edges: Edges, weights: Weights) -> Weights:
         incoming[destination].append(weight)
     totals = [math.fsum(rank_weights) for rank_weights in incoming]
     largest = max(totals)
-    if largest > 1 + ROUNDING:
+    if largest > 1 + WEIGHT_TOLERANCE:
         raise TopologyError(
             f"Graph: the incoming weights of a rank must sum to at most 1, got {largest} at"
             f" rank {totals.index(largest)}; reduce them, or pass self_weights="

@@ -186,7 +186,7 @@ def leave_by_next(steps: Iterable[int], stop: int, call: Callable[[], object]) -
 )
 @pytest.mark.parametrize("stop", [2, 4], ids=["middle", "last"])
 @pytest.mark.parametrize("size", [2, 3])
-def test_leaving_before_the_exchange_of_a_step_raises_by_the_next_step(
+def test_exiting_the_loop_before_an_exchange_raises_by_the_next_step(
     size: int, stop: int, leave: Callable[..., None], sized: bool
 ) -> None:
     """The first call after leaving may meet an equal call of the same iteration, but no other."""
@@ -219,7 +219,7 @@ def test_leaving_before_the_exchange_of_a_step_raises_by_the_next_step(
 @pytest.mark.slow
 @pytest.mark.parametrize("sized", [True, False])
 @pytest.mark.ranks(2, 3)
-def test_rank_that_leaves_the_loop_and_finishes_fails_its_peers(rank: int, sized: bool) -> None:
+def test_rank_that_exits_the_loop_and_finishes_fails_its_peers(rank: int, sized: bool) -> None:
     steps_begun = []
 
     def train() -> None:
@@ -240,7 +240,7 @@ def test_rank_that_leaves_the_loop_and_finishes_fails_its_peers(rank: int, sized
 
 
 @pytest.mark.ranks(2, 3)
-def test_leaving_an_outer_loop_raises_after_all_ranks_left_an_inner_one(rank: int) -> None:
+def test_exiting_an_outer_loop_raises_after_all_ranks_exited_an_inner_one(rank: int) -> None:
     exchange = Exchange(Ring, RawDDPAdapter())
 
     def train() -> None:

@@ -81,7 +81,7 @@ def test_resuming_is_exact(size: int, mode: str, kind: Any) -> None:
     simulate(size, program)
 
 
-def test_dropped_loader_is_freed_at_once() -> None:
+def test_dropped_loader_is_freed_immediately() -> None:
     """In the garbage collector, each of its workers would stall the rank for 5 seconds."""
     loader = StatefulDataLoader(range(2))
     reference = weakref.ref(loader)

@@ -185,13 +185,13 @@ def test_records_of_different_layouts_keep_their_order_and_their_own_memory() ->
         assert all(row["x"].untyped_storage().nbytes() == row["x"].nbytes for row in records[::5])
 
 
-def test_records_with_keys_of_their_own_are_sent_whole() -> None:
+def test_records_with_unique_keys_are_sent_unpacked() -> None:
     rare = [{f"{i}.png": torch.ones(1)} for i in range(4)]
     groups, _ = pack([*rare, *[{"x": 1}] * 3])
     assert groups == [rare, (["x"], [[1, 1, 1]])]
 
 
-def test_plain_records_with_tuples_as_keys_beside_records_with_tensors() -> None:
+def test_plain_records_with_tuples_as_keys_alongside_records_with_tensors() -> None:
     records = [{"x": torch.ones(1)}, {(1, 2): 3}]
 
     @on_ranks(2)
@@ -308,7 +308,7 @@ def test_paths_and_arrays_of_strings(parts: list[list[int]], batch_size: int | N
 
 
 @pytest.mark.parametrize("unit", ["D", "ns"])
-def test_dates_travel_as_strings(unit: str) -> None:
+def test_dates_are_sent_as_strings(unit: str) -> None:
     dates = np.arange(7).astype(f"datetime64[{unit}]")
 
     @on_ranks(2)
@@ -465,7 +465,7 @@ def test_wrong_loader_on_one_rank(message: str, loader: Any) -> None:
         refused(f"on rank 1, .*{message}", [None, None], own, exchange)
 
 
-def test_ranks_with_data_of_their_own_lose_no_samples() -> None:
+def test_ranks_with_different_datasets_lose_no_samples() -> None:
     @on_ranks(2)
     def _(exchange: Exchange) -> None:
         dataset = samples(8)
@@ -523,7 +523,7 @@ def random_states(generator: torch.Generator) -> list[object]:
 
 @pytest.mark.parametrize("count", [2, 20])
 @pytest.mark.parametrize("kind", ["torch", "generator", "numpy", "python", "counter"])
-def test_a_changing_order_is_refused_and_no_state_changes(kind: str, count: int) -> None:
+def test_a_changing_order_is_rejected_and_no_state_changes(kind: str, count: int) -> None:
     generator = torch.Generator()
     samplers: dict[str, Any] = {
         "torch": RandomSampler(range(count)),
@@ -653,7 +653,7 @@ def test_batch_limits_and_samplers_under_a_trainer(rank: int) -> None:
 @pytest.mark.sample("ranks=2-1.0-12 outputs for 10")
 @pytest.mark.ranks(2)
 @pytest.mark.parametrize(("limit", "message"), [(1.0, "12 outputs for 10"), (3, "5 outputs for 3")])
-def test_outputs_of_the_sanity_check_are_refused(limit: float, message: str) -> None:
+def test_outputs_of_the_sanity_check_are_rejected(limit: float, message: str) -> None:
     module = make_module("lightning.pytorch", clears=False)
     loader = DataLoader(samples(20))
     with pytest.raises(ArgumentError, match=f"{message} batches.*sanity check"):
@@ -661,7 +661,7 @@ def test_outputs_of_the_sanity_check_are_refused(limit: float, message: str) -> 
 
 
 @pytest.mark.ranks(2)
-def test_a_trainer_notices_missing_outputs() -> None:
+def test_missing_outputs_are_detected_under_a_trainer() -> None:
     module = make_module("lightning.pytorch")
     trainer = make_trainer("lightning.pytorch")
     outputs = trainer.predict(module, DataLoader(samples(8)))

@@ -71,7 +71,7 @@ def test_no_python_runs_for_each_id(size: int, dst: int | None) -> None:
         assert counts[0] == counts[1] > 0
 
 
-def test_equal_batches_are_checked_once() -> None:
+def test_batches_with_the_same_layout_are_checked_once() -> None:
     @on_ranks(1)
     def _(exchange: Exchange) -> None:
         batches = list(torch.arange(1000).split(2))

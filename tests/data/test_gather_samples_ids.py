@@ -42,7 +42,7 @@ pytestmark = pytest.mark.filterwarnings(
 sizes = pytest.mark.parametrize("size", [1, 2, 3])
 
 
-def own_batches(exchange: Exchange, count: int = 11) -> list[Tensor]:
+def local_batches(exchange: Exchange, count: int = 11) -> list[Tensor]:
     data: Any = range(count)
     sampler: Any = DistributedSampler(data, exchange.size, exchange.rank)
     return list(DataLoader(data, batch_size=2, sampler=sampler))
@@ -95,7 +95,7 @@ def test_generator_may_refill_its_ids(size: int, kind: str) -> None:
 
     @on_ranks(size)
     def _(exchange: Exchange) -> None:
-        batches = own_batches(exchange, count=7)
+        batches = local_batches(exchange, count=7)
         result = gather_samples(batches, exchange, ids=refill(torch.cat(batches)))
         assert result.tolist() == list(range(7))
 
@@ -120,7 +120,7 @@ def test_outputs_may_be_refilled_after_the_call(size: int, dst: int | None) -> N
 def test_kinds_of_ids(size: int) -> None:
     @on_ranks(size)
     def _(exchange: Exchange) -> None:
-        batches = own_batches(exchange)
+        batches = local_batches(exchange)
         flat = torch.cat(batches)
         kinds: list[Any] = [
             [*batches, None],
@@ -262,7 +262,7 @@ def test_batches_that_accelerate_fills_up_only_warn() -> None:
     assert len(caught) == 4
 
 
-def test_differing_rows_raise_once_a_third_of_the_rows_repeat() -> None:
+def test_differing_rows_raise_once_a_third_of_the_rows_are_duplicates() -> None:
     def gather(repeats: int) -> None:
         @on_ranks(2)
         def _(exchange: Exchange) -> None:
@@ -275,7 +275,7 @@ def test_differing_rows_raise_once_a_third_of_the_rows_repeat() -> None:
         gather(10)
 
 
-def check_repeat(first: Any, same: Any, different: Any, **options: Any) -> None:
+def check_duplicate(first: Any, same: Any, different: Any, **options: Any) -> None:
     """Check that rank 1 may repeat the row ``first`` as ``same``, but not as ``different``."""
 
     @on_ranks(2)
@@ -303,10 +303,10 @@ def check_repeat(first: Any, same: Any, different: Any, **options: Any) -> None:
         (torch.bool, [True], [True], [False]),
     ],
 )
-def test_repeated_tensors(dtype: torch.dtype, first: Any, same: Any, different: Any) -> None:
+def test_duplicate_tensors(dtype: torch.dtype, first: Any, same: Any, different: Any) -> None:
     rows = torch.tensor([first, same, different], dtype=dtype)
-    check_repeat(*rows[:, None])
-    check_repeat(*[[{"x": row}] for row in rows])
+    check_duplicate(*rows[:, None])
+    check_duplicate(*[[{"x": row}] for row in rows])
 
 
 @pytest.mark.parametrize(
@@ -326,13 +326,13 @@ def test_repeated_tensors(dtype: torch.dtype, first: Any, same: Any, different: 
         (np.ones(2), np.ones(2)[::-1], np.zeros(2)),
     ],
 )
-def test_repeated_items(first: Any, same: Any, different: Any) -> None:
-    check_repeat([{"x": first}], [{"x": same}], [{"x": different}])
+def test_duplicate_items(first: Any, same: Any, different: Any) -> None:
+    check_duplicate([{"x": first}], [{"x": same}], [{"x": different}])
 
 
-def test_repeated_arrays() -> None:
-    check_repeat(np.array([["a"]]), np.array([["a"]]), np.array([["ab"]]))
-    check_repeat(np.array([[1]]), np.array([[1, 0]]), np.array([[1, 2]]), padding_value=0)
+def test_duplicate_arrays() -> None:
+    check_duplicate(np.array([["a"]]), np.array([["a"]]), np.array([["ab"]]))
+    check_duplicate(np.array([[1]]), np.array([[1, 0]]), np.array([[1, 2]]), padding_value=0)
 
 
 def test_wrong_keep() -> None:
@@ -379,7 +379,7 @@ def test_containers(size: int, kind: str) -> None:
     def _(exchange: Exchange) -> None:
         expected = step(torch.arange(7))
         only_rank_0 = [torch.arange(0 if exchange.rank else 7)]
-        for batches in (own_batches(exchange, 7), only_rank_0):
+        for batches in (local_batches(exchange, 7), only_rank_0):
             result = gather_samples([step(x) for x in batches], exchange, ids=batches)
             assert type(result) is type(expected)
             assert repr(result) == repr(expected)
@@ -388,7 +388,7 @@ def test_containers(size: int, kind: str) -> None:
 
 
 @sizes
-def test_containers_that_would_lose_data_are_refused(size: int) -> None:
+def test_containers_that_would_lose_data_are_rejected(size: int) -> None:
     @on_ranks(size)
     def _(exchange: Exchange) -> None:
         ids = [2 * exchange.rank, 2 * exchange.rank + 1]
@@ -544,7 +544,7 @@ def run_loop(loop: Loop, exchange: Exchange) -> Iterator[bool]:
 
 @pytest.mark.slow
 @pytest.mark.ranks(1, 2, 3, timeout=280)
-def test_any_loop_is_exact_or_refused() -> None:
+def test_any_loop_is_exact_or_rejected() -> None:
     loops: list[Loop] = []
 
     # The ranks must run the same loops, so all are drawn first, and none is shrunk.
@@ -645,7 +645,7 @@ def test_combined_loaders_and_a_random_subset() -> None:
 
 @pytest.mark.sample("ranks=2")
 @pytest.mark.ranks(1, 2, 3)
-def test_own_pass_during_the_sanity_check() -> None:
+def test_manual_pass_during_the_sanity_check() -> None:
     class OwnPass(Collector):
         def on_validation_epoch_end(self) -> None:
             loader: Any = self.trainer.val_dataloaders

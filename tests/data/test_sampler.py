@@ -75,7 +75,7 @@ def make_trainer(world_size: int, **options: Any) -> Trainer:
 
 @pytest.mark.sample("ranks=4")
 @pytest.mark.ranks(2, 3, 4)
-def test_sampler_rejects_a_subgroup_and_its_remedies_work(rank: int, world_size: int) -> None:
+def test_sampler_rejects_a_subgroup_and_its_fixes_work(rank: int, world_size: int) -> None:
     replicas = 3 if world_size == 3 else 2
     mesh = init_device_mesh("cpu", (replicas, world_size // replicas), mesh_dim_names=("dp", "cp"))
     for exchange in (
@@ -167,7 +167,7 @@ class Augmented(LightningModule):
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::UserWarning")  # Lightning advises on workers.
 @pytest.mark.ranks(2, 3, 4, timeout=60)
-def test_remedies_for_different_random_crops_work(world_size: int) -> None:
+def test_fixes_for_different_random_crops_work(world_size: int) -> None:
     mesh = Mesh((2, 2) if world_size == 4 else (1, world_size))
     seed_everything(0)
     make_trainer(world_size, max_epochs=2).fit(Augmented(mesh, 0, generator=False))

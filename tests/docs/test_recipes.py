@@ -12,7 +12,7 @@ import torch
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Mesh, Ring, functional
 from collectives._operations.collective_call import CollectiveCall
-from collectives._operations.primitives import Later, Leaves, Steps, specs_of
+from collectives._operations.primitives import Leaves, Primitives, WaitFn, specs_of
 from collectives.testing import simulate
 from tests.support import accelerator
 from tests.support.docs import blocks
@@ -92,11 +92,13 @@ def test_mesh_axis_and_pytree(monkeypatch: pytest.MonkeyPatch) -> None:
 def prefix_sum(exchange: Exchange, x: torch.Tensor) -> Any:
     """A collective whose first rank only sends, written as the table of the recipe advises."""
 
-    def algorithm(steps: Steps, leaves: Leaves) -> Later[Leaves]:
-        outgoing = [(position, leaves) for position in range(steps.position + 1, steps.size)]
-        incoming = [(position, specs_of(leaves)) for position in range(steps.position)]
-        parts = steps.send(outgoing, incoming)
-        return lambda: [torch.stack(terms).sum(0) for terms in zip(leaves, *parts(), strict=True)]
+    def algorithm(primitives: Primitives, leaves: Leaves) -> WaitFn[Leaves]:
+        outgoing = [
+            (position, leaves) for position in range(primitives.position + 1, primitives.size)
+        ]
+        incoming = [(position, specs_of(leaves)) for position in range(primitives.position)]
+        chunks = primitives.send(outgoing, incoming)
+        return lambda: [torch.stack(terms).sum(0) for terms in zip(leaves, *chunks(), strict=True)]
 
     call = CollectiveCall(exchange, "prefix_sum", x, None)
     call.check_only_tensors()

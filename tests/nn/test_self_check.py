@@ -16,8 +16,8 @@ EXPECTED = torch.linspace(1, 2, 8)
 
 
 @pytest.fixture(autouse=True)
-def _forget_verdicts(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(self_check, "_verdicts", {})
+def _clear_cached_results(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(self_check, "_cached_results", {})
 
 
 def passes(kernel: Callable[[], Tensor], dtype: torch.dtype = torch.float32) -> bool:
@@ -47,13 +47,13 @@ def test_rounding_errors_pass_and_each_dtype_is_checked_once() -> None:
         (lambda: EXPECTED.view(3), "it raised RuntimeError: shape"),
     ],
 )
-def test_a_fault_warns_once(kernel: Callable[[], Tensor], message: str) -> None:
+def test_a_failed_check_warns_once(kernel: Callable[[], Tensor], message: str) -> None:
     with pytest.warns(KernelWarning, match=message):
         assert not passes(kernel)
     assert not passes(lambda: EXPECTED)
 
 
-def test_lack_of_memory_is_no_verdict() -> None:
+def test_out_of_memory_is_not_cached_as_a_result() -> None:
     def kernel() -> Tensor:
         raise torch.OutOfMemoryError
 

@@ -73,11 +73,11 @@ def run(call: Call, topology: Topology, seeds: Sequence[int]) -> list[tuple[Tens
     return simulate(topology.size, program)
 
 
-WITH_OPEN_ENDS = ["shift", "exchange", "ring_pass", "halo_exchange", "halo_reduce"]
+NON_PERIODIC_CALLS = ["shift", "exchange", "ring_pass", "halo_exchange", "halo_reduce"]
 
 
 @pytest.mark.parametrize(
-    ("name", "periodic"), [*product(CALLS, [True]), *product(WITH_OPEN_ENDS, [False])]
+    ("name", "periodic"), [*product(CALLS, [True]), *product(NON_PERIODIC_CALLS, [False])]
 )
 def test_an_axis_acts_as_a_ring(name: str, periodic: bool) -> None:
     mesh = Mesh((3, 2), axes=(AXIS, "other"), periodic=periodic)

@@ -173,7 +173,7 @@ def test_compiled_operations_on_real_ranks() -> None:
         compiled(RawDDPAdapter(), name, "aot_eager")
 
 
-def with_own_input(operation: Operation) -> Operation:
+def with_local_input(operation: Operation) -> Operation:
     """Give a placeholder a gradient, since compiled code may turn an absent one into zeros."""
     return Operation(
         lambda exchange, x: operation.call(exchange, x) + x.sum(),
@@ -191,7 +191,7 @@ def test_compiled_collectives_with_a_root(size: int, fullgraph: bool) -> None:
         names = [f"{name}, discovering" for name in names[:3]]
     torch.compiler.reset()
     step = torch.compile(run_all, fullgraph=fullgraph, backend="aot_eager")
-    operations = {name: with_own_input(OPERATIONS[name]) for name in names}
+    operations = {name: with_local_input(OPERATIONS[name]) for name in names}
     simulate(size, check_irregular, Ring(size), operations, step)
 
 

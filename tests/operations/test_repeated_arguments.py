@@ -48,28 +48,28 @@ def numbers(shape: Sequence[int], rank: int) -> Tensor:
     return torch.arange(prod(shape), dtype=torch.float64).add(rank + 1).sin().mul(50).view(shape)
 
 
-def constant(*shape: int) -> Fresh:
+def without_grad(*shape: int) -> Fresh:
     return Fresh(partial(numbers, shape))
 
 
-def trained(*shape: int) -> Fresh:
-    return constant(*shape).then(Tensor.requires_grad_)
+def with_grad(*shape: int) -> Fresh:
+    return without_grad(*shape).then(Tensor.requires_grad_)
 
 
 def by_rank(*values: Fresh) -> Fresh:
     return Fresh(lambda rank: values[rank].make(rank))
 
 
-X = trained(8, 8)
-CONSTANT = constant(8, 8)
-INTEGERS = CONSTANT.then(Tensor.long)
-SPARSE = CONSTANT.then(Tensor.to_sparse)
-BUFFER = constant(10, 8)
-MODULE = CONSTANT.then(lambda x: torch.nn.ParameterList([x]))
+X = with_grad(8, 8)
+NO_GRAD = without_grad(8, 8)
+INTEGERS = NO_GRAD.then(Tensor.long)
+SPARSE = NO_GRAD.then(Tensor.to_sparse)
+BUFFER = without_grad(10, 8)
+MODULE = NO_GRAD.then(lambda x: torch.nn.ParameterList([x]))
 # These templates differ from X only where a rank has no neighbor, and so receives a fill.
-FROM_LEFT = by_rank(constant(3), CONSTANT)
-FROM_RIGHT = by_rank(CONSTANT, constant(3))
-OWN_GROUP = Fresh(lambda _: dist.new_subgroups(1)[0])
+FROM_LEFT = by_rank(without_grad(3), NO_GRAD)
+FROM_RIGHT = by_rank(NO_GRAD, without_grad(3))
+SUBGROUP = Fresh(lambda _: dist.new_subgroups(1)[0])
 DEVICE_MESH = Fresh(lambda _: init_device_mesh("cpu", (2,)))
 
 CHAIN = Ring(2, periodic=False)
@@ -104,7 +104,7 @@ def integer(usual: int, *, other: list[Any], invalid: Sequence[Any] = ()) -> For
     )
 
 
-TENSORS = [trained(6, 8), CONSTANT, CONSTANT.then(Tensor.neg), CONSTANT.then(Tensor.float)]
+TENSORS = [with_grad(6, 8), NO_GRAD, NO_GRAD.then(Tensor.neg), NO_GRAD.then(Tensor.float)]
 TENSOR = Forms(TENSORS, invalid=[SPARSE, [X], None])
 TREE = Forms([*TENSORS, [X], (X,), {"a": X}, {"b": X}], invalid=[SPARSE, [X, object()]])
 FLAG = Forms([True])
@@ -116,7 +116,7 @@ DIM = Forms([1], same=[-2], invalid=[2, 0.0, False, None])
 CAT_DIM = Forms([1], same=[0, -2], invalid=[2, 0.0, False])
 FILL = Forms([1, 0.5, -inf, nan], same=[0.0, False], invalid=[1j, "1", None, torch.tensor(1)])
 INTEGER_FILL = Forms([1], invalid=[0.5, 2**70, nan])
-LIKE = Forms([FROM_LEFT], same=[X, CONSTANT.then(lambda x: x.to("meta"))], invalid=[object()])
+LIKE = Forms([FROM_LEFT], same=[X, NO_GRAD.then(lambda x: x.to("meta"))], invalid=[object()])
 LIKE_PAIR = Forms([(FROM_LEFT, X), (X, FROM_RIGHT)], same=[[X, X]], invalid=[X, [X], [X, X, X]])
 USUALLY_SAME = Forms(["discover"], same=["same"], invalid=["any", None])
 USUALLY_DISCOVER = Forms(["same"], same=["discover"], invalid=["any"])
@@ -146,11 +146,11 @@ WIDTH = Forms(
 MODE = Forms(["replicate", "reflect"], invalid=["circular", None])
 PADDING_MODE = Forms(["replicate", "reflect", "circular"], invalid=["wrap", None])
 OUT = Forms(
-    [None, constant(8, 10).then(Tensor.t)],
+    [None, without_grad(8, 10).then(Tensor.t)],
     same=[BUFFER.then(Tensor.neg)],
     invalid=[
-        constant(11, 8),
-        trained(10, 8),
+        without_grad(11, 8),
+        with_grad(10, 8),
         BUFFER.then(Tensor.float),
         BUFFER.then(lambda out: out.to("meta")),
         BUFFER.then(lambda out: out[0].expand_as(out)),
@@ -161,14 +161,14 @@ OUT = Forms(
 WEIGHTS = Forms(
     [None, [1, 3], [2, 1], torch.tensor([1.0, 4.0])],
     same=[(1.0, 2.0), torch.tensor([1.0, 2.0]), np.array([1.0, 2.0])],
-    invalid=[[1], [1, nan], [1, 2 + 0j], trained(2), "12"],
+    invalid=[[1], [1, nan], [1, 2 + 0j], with_grad(2), "12"],
 )
 PARAMS = Forms(
-    [[constant(6, 8)], (CONSTANT, BUFFER), [CONSTANT.then(Tensor.float)], MODULE],
-    invalid=[[], [INTEGERS], [SPARSE], [constant(8).then(lambda x: x.expand(8, 8))], X, [1]],
+    [[without_grad(6, 8)], (NO_GRAD, BUFFER), [NO_GRAD.then(Tensor.float)], MODULE],
+    invalid=[[], [INTEGERS], [SPARSE], [without_grad(8).then(lambda x: x.expand(8, 8))], X, [1]],
 )
 PERIODIC = Forms([False], invalid=[1, "True", np.True_, None])
-GROUP = Forms([OWN_GROUP], same=[Fresh(lambda _: dist.group.WORLD), DEVICE_MESH], invalid=["0"])
+GROUP = Forms([SUBGROUP], same=[Fresh(lambda _: dist.group.WORLD), DEVICE_MESH], invalid=["0"])
 
 # ---- calls whose effect is not their result ------------------------------------------------------
 
@@ -230,7 +230,7 @@ def close(exchange: Exchange) -> None:
 
 def abort(_: Exchange, reason: str) -> str:
     """Abort a group of its own, because an aborted group takes no further call."""
-    ring = Exchange(Ring, RawDDPAdapter(group=OWN_GROUP.make(0)))
+    ring = Exchange(Ring, RawDDPAdapter(group=SUBGROUP.make(0)))
     use(ring)
     ring.abort(reason)
     with pytest.raises(CollectivesError, match=reason) as raised:
@@ -298,8 +298,8 @@ TABLE = {
     ),
     "halo_exchange": Row({"x": X, "dims": {0: "x"}}, x=TENSOR, dims=DIMS, width=WIDTH, mode=MODE),
     "halo_exchange, out": Row(
-        {"x": CONSTANT, "dims": {0: "x"}, "out": BUFFER},
-        x=Forms([CONSTANT.then(Tensor.neg)], invalid=[X, INTEGERS, constant(6, 8)]),
+        {"x": NO_GRAD, "dims": {0: "x"}, "out": BUFFER},
+        x=Forms([NO_GRAD.then(Tensor.neg)], invalid=[X, INTEGERS, without_grad(6, 8)]),
         dims=Forms([{0: "y"}], invalid=[{1: "x"}]),
         width=Forms([(2, 0)], invalid=[2]),
         mode=MODE,
@@ -324,13 +324,13 @@ TABLE = {
         tree=TREE._replace(invalid=[SPARSE, INTEGERS, {"a": X, "b": 1}]),
         weights=WEIGHTS, step=STEP,
     ),
-    "gossip_": Row({"params": [CONSTANT], "step": 0}, on=SCHEDULE, params=PARAMS, step=STEP),
-    "consensus_distance": Row({"params": [CONSTANT]}, params=PARAMS),
+    "gossip_": Row({"params": [NO_GRAD], "step": 0}, on=SCHEDULE, params=PARAMS, step=STEP),
+    "consensus_distance": Row({"params": [NO_GRAD]}, params=PARAMS),
     "all_gather": Row(
         ALONG_X,
         tree=TREE, dim=DIM, axis=AXIS, sizes=GATHER_SIZES, shapes=USUALLY_DISCOVER, async_op=FLAG,
     ),
-    "all_gather, sizes": Row(ALONG_X | {"sizes": (8, 8)}, tree=Forms(invalid=[trained(6, 8)])),
+    "all_gather, sizes": Row(ALONG_X | {"sizes": (8, 8)}, tree=Forms(invalid=[with_grad(6, 8)])),
     "gather": Row(
         ALONG_X | {"dst": 0},
         tree=TREE, dst=ROOT, dim=DIM, axis=AXIS, sizes=GATHER_SIZES, shapes=USUALLY_DISCOVER,
@@ -348,7 +348,7 @@ TABLE = {
     ),
     "reduce_scatter, columns": Row(
         ALONG_X | {"dim": 1, "sizes": (3, 5)},
-        tree=Forms(invalid=[trained(8), trained(8, 6)]), axis=Forms(invalid=["y"]),
+        tree=Forms(invalid=[with_grad(8), with_grad(8, 6)]), axis=Forms(invalid=["y"]),
     ),
     "all_reduce": Row(ALONG_X, tree=TREE, op=OP, axis=AXIS, async_op=FLAG),
     "all_reduce, integers": Row({"tree": INTEGERS}, op=Forms(["max"], invalid=["mean"])),
@@ -364,12 +364,12 @@ TABLE = {
     ),
     "broadcast": Row(ALONG_X | {"src": 0}, tree=TREE, src=ROOT, axis=AXIS, shapes=USUALLY_DISCOVER),
     "broadcast, last rank": Row(ALONG_X | {"src": 1}, axis=Forms(invalid=["y"])),
-    "join": Row({"loss": X}, loss=Forms([*TENSORS, trained()], invalid=[INTEGERS, [X], 1.0])),
+    "join": Row({"loss": X}, loss=Forms([*TENSORS, with_grad()], invalid=[INTEGERS, [X], 1.0])),
     "grad": Row(
         {"outputs": "loss", "inputs": "a"}, call=grad,
         outputs=Forms(["local", ["loss", "local"], []], same=[["loss"]], invalid=[1.0]),
-        inputs=Forms(["b", ["a", "b"], ["b", "a"]], same=[["a"]], invalid=[CONSTANT, None]),
-        grad_outputs=Forms([constant()], same=[[None]], invalid=[[None, None]]),
+        inputs=Forms(["b", ["a", "b"], ["b", "a"]], same=[["a"]], invalid=[NO_GRAD, None]),
+        grad_outputs=Forms([without_grad()], same=[[None]], invalid=[[None, None]]),
         retain_graph=Forms([True], same=[False]),
         create_graph=FLAG,
     ),
@@ -383,7 +383,7 @@ TABLE = {
     "__init__": Row(
         {"topology": Ring, "timeout": 60}, call=construct,
         topology=Forms([CHAIN, MESH, Graph(2, EDGES)], same=[Ring(2)], invalid=[Ring(3), Mesh, 2]),
-        adapter=Forms([OWN_GROUP.then(lambda group: RawDDPAdapter(group=group))], invalid=[None]),
+        adapter=Forms([SUBGROUP.then(lambda group: RawDDPAdapter(group=group))], invalid=[None]),
         name=Forms(["a", "b"], same=[""]),
         timeout=Forms([90, None], same=[timedelta(minutes=1)], invalid=[0, nan, "60"]),
         verify=Forms([False], invalid=[1, None]),
@@ -500,7 +500,7 @@ def show(tree: object) -> str:
     return repr(tree_map_only(Tensor, describe, tree))
 
 
-def trained_leaves(tree: object) -> list[Tensor]:
+def leaves_with_grad(tree: object) -> list[Tensor]:
     return [x for x in tree_leaves(tree) if isinstance(x, Tensor) and x.requires_grad]
 
 
@@ -540,9 +540,9 @@ def run(exchange: Exchange, name: str, change: Change) -> Outcome:
         return Outcome(error=repr(error), exchanges=count_exchanges(exchange, name) - before)
     exchanges = count_exchanges(exchange, name) - before
 
-    terms = [(y * numbers(y.shape, 0)).sum() for y in trained_leaves(result)]
+    terms = [(y * numbers(y.shape, 0)).sum() for y in leaves_with_grad(result)]
     exchange.join(sum(terms, torch.zeros((), requires_grad=True))).backward()
-    gradients = [x.grad for x in trained_leaves(arguments) if x.grad is not None]
+    gradients = [x.grad for x in leaves_with_grad(arguments) if x.grad is not None]
     return Outcome(result=show(result), gradients=show(gradients), exchanges=exchanges)
 
 

@@ -55,25 +55,25 @@ class Input(NamedTuple):
     """Describes the input of all ranks.
 
     Args:
-        trained: The ranks on which the input requires grad.
+        grad_ranks: The ranks on which the input requires grad.
         structure: Builds a pytree from some tensors.
-        trained_leaves: Which of these tensors may require grad.
+        grad_leaves: Which of these tensors may require grad.
     """
 
     seed: int = 0
     shape: tuple[int, ...] = (12, 6)
     dtype: torch.dtype = torch.float64
     layout: str = "plain"
-    trained: range = range(6)
+    grad_ranks: range = range(6)
     mode: Mode = nullcontext
     structure: Callable[[Tensor, Tensor], Any] | None = None
-    trained_leaves: tuple[int, ...] = (0, 1)
+    grad_leaves: tuple[int, ...] = (0, 1)
 
     def tensor(self, rank: int, leaf: int = 0) -> Tensor:
         x = numbers(self.shape, 100 * self.seed + 10 * leaf + rank)
         x = x * (1 + 2j) if self.dtype.is_complex else x
         x = LAYOUTS[self.layout](x.to(self.dtype, copy=True))
-        return x.requires_grad_(rank in self.trained and leaf in self.trained_leaves)
+        return x.requires_grad_(rank in self.grad_ranks and leaf in self.grad_leaves)
 
     def tree(self, rank: int) -> Any:
         if self.structure is None:
@@ -84,7 +84,7 @@ class Input(NamedTuple):
 NOWHERE = range(0)
 PLAIN = Input()
 COMPLEX = Input(dtype=torch.complex128)
-CONSTANT = Input(trained=NOWHERE)
+NO_GRAD = Input(grad_ranks=NOWHERE)
 IMAGES = Input(shape=(12, 6, 2, 2))
 PAIR = Input(structure=lambda a, b: {"a": a, "b": b})
 
@@ -96,16 +96,16 @@ TENSOR_CHANGES: dict[str, tuple[Input, Input]] = {
     "shape with as many elements": (PLAIN, Input(shape=(6, 12))),
     "float32": (PLAIN, Input(dtype=torch.float32)),
     "dtype of the same size": (Input(dtype=torch.float16), Input(dtype=torch.bfloat16)),
-    "integers": (CONSTANT, CONSTANT._replace(dtype=torch.int64)),
+    "integers": (NO_GRAD, NO_GRAD._replace(dtype=torch.int64)),
     "transposed": (PLAIN, Input(layout="transposed")),
     "with gaps": (PLAIN, Input(layout="with gaps")),
     "at an offset": (PLAIN, Input(layout="at an offset")),
     "negative bit": (PLAIN, Input(layout="negative bit")),
     "conjugate bit": (COMPLEX, COMPLEX._replace(layout="conjugate bit")),
     "channels_last": (IMAGES, IMAGES._replace(layout="channels_last")),
-    "constant": (PLAIN, CONSTANT),
-    "trained on one rank": (PLAIN, Input(trained=range(1))),
-    "trained on another rank": (Input(trained=range(1)), Input(trained=range(1, 2))),
+    "constant": (PLAIN, NO_GRAD),
+    "trained on one rank": (PLAIN, Input(grad_ranks=range(1))),
+    "trained on another rank": (Input(grad_ranks=range(1)), Input(grad_ranks=range(1, 2))),
     "no_grad": (PLAIN, Input(mode=torch.no_grad)),
     "inference mode": (PLAIN, Input(mode=torch.inference_mode)),
 }
@@ -119,12 +119,12 @@ PYTREE_CHANGES: dict[str, tuple[Input, Input]] = {
     "dtype of a leaf": (PAIR, Input(structure=lambda a, b: {"a": a, "b": b.detach().float()})),
     "one tensor twice": (PAIR, Input(structure=lambda a, b: {"a": a, "b": a})),
     "layout": (PAIR, PAIR._replace(layout="negative bit")),
-    "trained leaf": (PAIR._replace(trained_leaves=(0,)), PAIR._replace(trained_leaves=(1,))),
+    "trained leaf": (PAIR._replace(grad_leaves=(0,)), PAIR._replace(grad_leaves=(1,))),
 }
 
 # ---- the operations ------------------------------------------------------------------------------
 
-OPEN_RING = partial(Ring, periodic=False)  # At its ends, fill= and mode= have an effect.
+NON_PERIODIC_RING = partial(Ring, periodic=False)  # At its ends, fill= and mode= have an effect.
 
 
 class Entry(NamedTuple):
@@ -138,7 +138,7 @@ class Entry(NamedTuple):
     call: Callable[..., Any]
     changes: list[Options]
     takes_pytrees: bool = False
-    topology: Any = OPEN_RING
+    topology: Any = NON_PERIODIC_RING
 
 
 def method(name: str, *changes: Options, takes_pytrees: bool = True, **defaults: Any) -> Entry:
@@ -620,7 +620,7 @@ def check_memory(adapter: Adapter, name: str) -> None:
     exchange = Exchange(entry.topology, adapter)
     for given in (PLAIN, PAIR) if entry.takes_pytrees else (PLAIN,):
         check_ownership(exchange, entry.call, given, name)
-        check_ownership(exchange, entry.call, given._replace(trained=NOWHERE), name)
+        check_ownership(exchange, entry.call, given._replace(grad_ranks=NOWHERE), name)
         check_accumulation(exchange, entry.call, given, name)
 
 
@@ -846,7 +846,7 @@ def test_a_mistake_after_healthy_steps(name: str, mistake: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["all_reduce", "reduce_scatter", "functional.all_reduce"])
-def test_a_dtype_that_travels_like_the_usual_dtype(name: str) -> None:
+def test_a_dtype_that_is_sent_like_the_usual_dtype(name: str) -> None:
     """Both ranks send float32, so only their descriptions of the call differ."""
     usual, mistake = (Step(Input(dtype=dtype)) for dtype in (torch.float32, torch.bfloat16))
     check = partial(error_after, entry=ENTRIES[name], mistake=mistake, usual=usual)
@@ -914,25 +914,25 @@ def test_an_error_names_the_line_of_its_own_call(name: str, phase: str) -> None:
     assert set(CALL_SITE.findall(str(raised.value))) == {str(line)}
 
 
-def answer(call: Callable[[Exchange], object], exchange: Exchange) -> str:
+def outcome_of(call: Callable[[Exchange], object], exchange: Exchange) -> str:
     try:
         return f"returns {call(exchange)!r}"
     except CollectivesError as error:
         return f"raises {error!r}"
 
 
-def answers_before_and_after(
+def outcomes_before_and_after(
     topology: Any, valid: Callable[[Exchange], object], unusual: list[Callable[[Exchange], object]]
 ) -> list[str]:
     """Check that healthy calls do not change the answers to calls that send nothing."""
 
     def program(adapter: Adapter) -> list[str]:
         exchange = Exchange(topology, adapter)
-        first = [answer(call, exchange) for call in unusual]
+        first = [outcome_of(call, exchange) for call in unusual]
         for _ in range(2 * WARM):
             valid(exchange)
         if exchange.rank == 0:  # If this sends anything, the next call does not match.
-            assert [answer(call, exchange) for call in unusual] == first
+            assert [outcome_of(call, exchange) for call in unusual] == first
         valid(exchange)
         return first
 
@@ -953,13 +953,13 @@ COMPUTE_FIRST = (
 def test_an_invalid_tensor_after_healthy_calls(name: str) -> None:
     """The shape and the dtype stay the same. Some operations take a meta tensor as a dry run."""
     entry = ENTRIES[name]
-    x = CONSTANT.tensor(0)
+    x = NO_GRAD.tensor(0)
 
     def call_with(tensor: Tensor) -> Callable[[Exchange], object]:
         return lambda exchange: waited(entry.call(exchange, tensor))
 
     unusual = [call_with(y) for y in (x.to_sparse(), TwoTensor(x, x), x.to("meta"))]
-    sparse, subclass, _ = answers_before_and_after(entry.topology, call_with(x), unusual)
+    sparse, subclass, _ = outcomes_before_and_after(entry.topology, call_with(x), unusual)
     assert sparse.startswith("raises ArgumentError")
     assert subclass.startswith("raises ArgumentError")
 
@@ -967,21 +967,23 @@ def test_an_invalid_tensor_after_healthy_calls(name: str) -> None:
 @pytest.mark.parametrize("name", ["halo_exchange", "halo_reduce"])
 def test_a_shard_that_has_become_too_small(name: str) -> None:
     call = partial(ENTRIES[name].call, width=3)
-    x = CONSTANT.tensor(0)
+    x = NO_GRAD.tensor(0)
     too_small = x[: 2 if name == "halo_exchange" else 8]
-    (text,) = answers_before_and_after(
-        OPEN_RING, lambda exchange: call(exchange, x), [lambda exchange: call(exchange, too_small)]
+    (text,) = outcomes_before_and_after(
+        NON_PERIODIC_RING,
+        lambda exchange: call(exchange, x),
+        [lambda exchange: call(exchange, too_small)],
     )
     assert text.startswith("raises ArgumentError")
 
 
 @pytest.mark.parametrize("size", [1, 2])
-def test_a_closed_exchange_refuses_known_calls(size: int) -> None:
+def test_a_closed_exchange_rejects_known_calls(size: int) -> None:
     entries = [entry for name, entry in ENTRIES.items() if not name.startswith("functional")]
 
     def program(adapter: Adapter) -> None:
         exchanges = [Exchange(entry.topology, adapter) for entry in entries]
-        x = CONSTANT.tensor(exchanges[0].rank)
+        x = NO_GRAD.tensor(exchanges[0].rank)
         calls = [partial(entry.call, e, x) for entry, e in zip(entries, exchanges, strict=True)]
         for call in calls * WARM:
             waited(call())

@@ -1,12 +1,11 @@
-"""Reduces the arguments of an operation to exchanges of tensors whose shapes are known.
+"""Converts an operation's pytree arguments to exchanges of tensors with known shapes.
 
 ``flatten``    flattens a pytree into tensors and Python values
-``metadata``   exchanges sizes, flags and bytes on the host
-``discovery``  describes a pytree to a rank that knows nothing about it
+``discovery``  describes a pytree to a rank that doesn't know its structure or shapes
 ``send``       sends pytrees along a plan
-``pending``    the handle of an asynchronous exchange
+``pending``    implements ``Pending``, the handle of an asynchronous exchange
 
-An exchange carries tensors of known shapes on one device. ``send`` reduces a pytree to that in
-three parts: metadata, the CPU tensors, and the accelerator's tensors. For the collectives,
-``_operations/collective_call.py`` does the same.
+An exchange carries tensors of known shapes on one device. ``send`` therefore sends a pytree in
+three stages: metadata (using ``_operations/host_values.py``), CPU tensors, and accelerator tensors.
+``_operations/collective_call.py`` does the same for the collectives.
 """

@@ -48,9 +48,9 @@ _NUMPY_SCALARS = (np.bool_, np.integer, np.float16, np.float32, np.float64, np.s
 _STATIC_SCALARS = (str, bytes, int, float, np.generic, Enum, torch.dtype, Path)
 # These only describe how an object was created: by Block[int](...), or as a BatchFeature.
 _IGNORED_ATTRIBUTES = ("__orig_class__", "skip_tensor_conversion")
-# These notes in the metadata of a state dict concern only the rank that has made them: which part
-# of a model the rank holds, and whether the rank has loaded the state dict with assign=True.
-_LOCAL_NOTES = ("rank_local", "assign_to_params_buffers")
+# State dict metadata that only applies to the rank that wrote it: which shard of the model that
+# rank has, and whether it loaded the state dict with assign=True.
+_RANK_LOCAL_METADATA_KEYS = ("rank_local", "assign_to_params_buffers")
 _Builder = Callable[[list[Any]], Any]
 _Path = tuple[str | int, ...]
 
@@ -128,7 +128,7 @@ def unflatten(spec: TreeSpec, tensors: Iterable[Tensor], values: Iterable[object
     return _build(spec, iter(tensors), iter(values))
 
 
-def refuse_values(values: Sequence[Value], where: Ranked, operation: str) -> None:
+def reject_values(values: Sequence[Value], where: Ranked, operation: str) -> None:
     """Raise an ArgumentError for an operation that has no meaning for Python values."""
     for value in values:
         # A list that is empty or holds only None may as well be a list of tensors.
@@ -164,22 +164,22 @@ def check_rows(
         if is_leaf:
             looks_collated = type(node) is list and _has_only_columns(node) and _has_strings(node)
             if looks_collated:
-                raise refuse(node, path, _COLLATED_HINT)
+                raise ambiguity_error(node, path, _COLLATED_HINT)
             return
         if not spec.num_tensors and _is_unnamed_sequence(node):
             if not isinstance(node, tuple):
-                raise refuse(node, path, _OBJECTS_HINT)
-            if not holds_fields(spec):
-                raise refuse(node, path, _TUPLE_HINT)
-        if spec.num_tensors and may_hold_records(node):
-            raise refuse(node, path, _RECORDS_HINT)
+                raise ambiguity_error(node, path, _OBJECTS_HINT)
+            if not contains_fields(spec):
+                raise ambiguity_error(node, path, _TUPLE_HINT)
+        if spec.num_tensors and may_contain_records(node):
+            raise ambiguity_error(node, path, _RECORDS_HINT)
         container = cast("Container", open_container(node))
         for index, child_spec in spec.children:
             key = container.keys[index] if container.keys else index
             child = container.children[index]
             check(child, child_spec, path=f"{path}[{key}]")
 
-    def holds_fields(spec: TreeSpec) -> bool:
+    def contains_fields(spec: TreeSpec) -> bool:
         """Return whether the items of a tuple without tensors count as fields."""
         if spec is not root:
             return not spec.num_values and not has_tensors
@@ -188,7 +188,7 @@ def check_rows(
         has_rows = any(isinstance(value, (list, tuple)) for value in values)
         return has_rows or not splits
 
-    def refuse(node: object, path: str, hint: str) -> Exception:
+    def ambiguity_error(node: object, path: str, hint: str) -> Exception:
         kind = type(node).__name__
         problem = f"cannot tell whether the items of the {kind} at {path} are rows or fields"
         return rank_error(where, operation, problem, hint)
@@ -196,7 +196,7 @@ def check_rows(
     check(tree, root, path="tree")
 
 
-def may_hold_records(node: Any) -> bool:
+def may_contain_records(node: Any) -> bool:
     """Return whether a node has the form of a sequence with one record per sample.
 
     That is a list none of whose items is itself a tensor, as detection models return, or a tuple of
@@ -441,10 +441,14 @@ def _build_state_dict(names: list[str], metadata: dict[str, Any], children: list
 def shared_metadata(state_dict: object) -> dict[str, Any]:
     """Return the plain data in the metadata of a state dict that holds on any rank."""
     metadata = {}
-    for module, notes in state_dict_metadata(state_dict).items():
-        if _is_scalar(module) and isinstance(notes, dict):
-            shared = [key for key in notes if _is_scalar(key) and key not in _LOCAL_NOTES]
-            metadata[module] = {key: notes[key] for key in shared if _is_plain(notes[key], depth=0)}
+    for module, entries in state_dict_metadata(state_dict).items():
+        if _is_scalar(module) and isinstance(entries, dict):
+            shared = [
+                key for key in entries if _is_scalar(key) and key not in _RANK_LOCAL_METADATA_KEYS
+            ]
+            metadata[module] = {
+                key: entries[key] for key in shared if _is_plain(entries[key], depth=0)
+            }
     return metadata
 
 

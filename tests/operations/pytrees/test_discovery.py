@@ -23,8 +23,7 @@ from torch.utils.data import default_collate
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Graph, Mesh, Ring
-from collectives._operations import collective_call as participants
-from collectives._operations import host_values
+from collectives._operations import collective_call, host_values
 from collectives._operations.pytrees import discovery, send
 from collectives._operations.pytrees.flatten import flatten, unflatten
 from collectives.errors import ArgumentError, ExchangeError, ExchangeMismatch, PeerLost
@@ -156,7 +155,7 @@ def test_custom_container_needs_a_placeholder(size: int) -> None:
         simulate(size, program, None)
 
 
-def test_broadcast_without_discovery_names_it_as_the_remedy() -> None:
+def test_broadcast_without_discovery_suggests_it_as_the_fix() -> None:
     def program(adapter: Adapter) -> None:
         exchange = Exchange(Ring, adapter)
         exchange.broadcast(None if exchange.rank else torch.ones(1), 0, shapes="same")
@@ -255,7 +254,7 @@ def test_tuple_of_columns_is_a_container() -> None:
         ({"x": torch.ones(2), "ids": (0, 1)}, ["scatter"]),
     ],
 )
-def test_unclear_rows_are_refused(tree: object, operations: list[str]) -> None:
+def test_unclear_rows_are_rejected(tree: object, operations: list[str]) -> None:
     exchange = Exchange(Ring, RawDDPAdapter(alone=True))
     for operation in operations:
         with pytest.raises(ArgumentError, match="cannot tell whether the items of"):
@@ -313,7 +312,7 @@ def test_unclear_batch_of_any_size_can_only_be_moved(case: str, rows: int) -> No
         ([("p", "q"), {"id": ["r", "s"]}], "as a dict", {"q": ("p", "q"), "d": {"id": ["r", "s"]}}),
     ],
 )
-def test_remedies_for_unclear_rows(unclear: object, hint: str, clear: object) -> None:
+def test_fixes_for_unclear_rows(unclear: object, hint: str, clear: object) -> None:
     def program(adapter: Adapter, rows: object) -> object:
         exchange = Exchange(Ring, adapter)
         own = exchange.scatter({"x": torch.ones(2), "rows": rows}, 0)
@@ -327,7 +326,7 @@ def test_remedies_for_unclear_rows(unclear: object, hint: str, clear: object) ->
 
 @pytest.mark.parametrize("count", [1, 2, 3])
 @pytest.mark.parametrize("operation", ["all_gather", "gather", "scatter"])
-def test_records_with_tensors_are_refused(operation: str, count: int) -> None:
+def test_records_with_tensors_are_rejected(operation: str, count: int) -> None:
     exchange = Exchange(Ring, RawDDPAdapter(alone=True))
     boxes = torch.ones(2, 4)
     records = [{"boxes": boxes}] * count
@@ -337,7 +336,7 @@ def test_records_with_tensors_are_refused(operation: str, count: int) -> None:
             getattr(exchange, operation)(tree, 0)
 
 
-def test_remedies_for_records_with_tensors() -> None:
+def test_fixes_for_records_with_tensors() -> None:
     def program(adapter: Adapter) -> None:
         exchange = Exchange(Ring, adapter)
         x = torch.full((2, 4), exchange.rank)
@@ -371,7 +370,7 @@ def test_arrays_arrive_as_arrays(size: int) -> None:
     simulate(size, program)
 
 
-def test_tuple_of_none_beside_a_tensor_is_refused() -> None:
+def test_tuple_of_none_alongside_a_tensor_is_rejected() -> None:
     exchange = Exchange(Ring, RawDDPAdapter(alone=True))
     with pytest.raises(ArgumentError, match=r"tuple at tree\[1\] are rows or fields"):
         exchange.scatter(zipped([None, None]), 0)
@@ -387,7 +386,7 @@ def test_outermost_tuple_holds_fields() -> None:
         Exchange(Ring, RawDDPAdapter(alone=True)).scatter(({"id": 0}, {"id": 1}), 0)
 
 
-def test_scatter_refuses_a_list_that_has_no_item_per_row() -> None:
+def test_scatter_rejects_a_list_that_has_no_item_per_row() -> None:
     exchange = Exchange(Ring, RawDDPAdapter(alone=True))
     with pytest.raises(ArgumentError, match="2 items, but the tensors have 4 rows"):
         exchange.scatter({"x": torch.ones(4), "classes": ["cat", "dog"]}, 0)
@@ -582,7 +581,7 @@ def test_bad_description_is_rejected_before_anything_is_allocated(
     case: str, operation: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     message, problem = BAD_DESCRIPTIONS[case]
-    for module in (send, participants):
+    for module in (send, collective_call):
         monkeypatch.setattr(module, "encode_tree", lambda *_: message)
     with pytest.raises(ExchangeError, match=rf"{operation}.*{problem}.*\(rank . of 2\)"):
         simulate(
@@ -592,7 +591,7 @@ def test_bad_description_is_rejected_before_anything_is_allocated(
 
 @pytest.mark.ranks(2, 3)
 def test_sender_of_a_bad_description_fails_too(rank: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(participants, "encode_tree", lambda *_: BAD_DESCRIPTIONS["petabytes"][0])
+    monkeypatch.setattr(collective_call, "encode_tree", lambda *_: BAD_DESCRIPTIONS["petabytes"][0])
     with pytest.raises(ExchangeError if rank else PeerLost, match="GiB"):
         Exchange(Ring, RawDDPAdapter()).broadcast(torch.ones(2), 0)
 
@@ -617,7 +616,7 @@ def test_length_of_python_values_is_bounded(
     monkeypatch.setattr(host_values, "MAX_MESSAGE_BYTES", 1000)
     with pytest.raises(ArgumentError, match="may take 1000 bytes"):
         simulate(2, program)
-    monkeypatch.setattr(host_values, "_check_own_length", lambda *_: None)
+    monkeypatch.setattr(host_values, "_check_local_length", lambda *_: None)
     with pytest.raises(ExchangeError, match="announced a description of 2004 bytes"):
         simulate(2, program)
 

@@ -92,14 +92,14 @@ def test_discovery_gives_the_versions_of_the_sender() -> None:
 
 
 @pytest.mark.parametrize("other", [make_state(3), OrderedDict(make_state())])
-def test_metadata_is_the_ranks_own_without_discovery(other: Any) -> None:
+def test_local_metadata_is_kept_without_discovery(other: Any) -> None:
     @on_ranks(2)
     def _(ring: Exchange) -> None:
         state = other if ring.rank else make_state()
         assert vars(ring.shift(state)) == vars(state)
 
 
-def test_ranks_may_differ_in_local_notes_and_in_activations() -> None:
+def test_ranks_may_differ_in_rank_local_metadata_and_in_activations() -> None:
     @on_ranks(2)
     def _(ring: Exchange) -> None:
         model = nn.Sequential(nn.LayerNorm(5), *[nn.ReLU()] * ring.rank)
@@ -177,7 +177,7 @@ def test_unusual_metadata_is_dropped(metadata: object, expected: object) -> None
 
 @pytest.mark.slow
 @pytest.mark.ranks(2, timeout=120)
-def test_compiled_rank_meets_an_eager_rank(rank: int) -> None:
+def test_compiled_rank_exchanges_with_an_eager_rank(rank: int) -> None:
     ring = Exchange(Ring, RawDDPAdapter())
     shift = torch.compile(lambda x: ring.shift(x), backend="eager", disable=rank == 0)  # noqa: PLW0108
     with torch.no_grad():

@@ -95,7 +95,7 @@ def test_key_order_and_devices_may_differ_between_ranks(kind: Any) -> None:
     simulate(2, program)
 
 
-def test_paths_travel_like_strings() -> None:
+def test_paths_are_sent_like_strings() -> None:
     paths = [Path("a", "0.png"), Path("b", "1.png")]
 
     def program(adapter: Adapter) -> None:
@@ -170,7 +170,7 @@ def test_attribute_of_a_dataclass_must_be_a_field_or_a_property() -> None:
 
 
 @pytest.mark.parametrize("unit", [np.ones(2), torch.ones(2), Namespace(name="m")])
-def test_static_data_that_cannot_be_compared_is_refused(unit: object) -> None:
+def test_static_data_that_cannot_be_compared_is_rejected(unit: object) -> None:
     def program(adapter: Adapter) -> None:
         exchange = Exchange(Ring, adapter)
         with pytest.raises(ArgumentError, match=r"static data of the Quantity .* as children"):
@@ -182,7 +182,7 @@ def test_static_data_that_cannot_be_compared_is_refused(unit: object) -> None:
 
 
 @pytest.mark.parametrize("base", [dict, UserDict, list, tuple])
-def test_attribute_of_a_container_subclass_is_refused(base: type) -> None:
+def test_attribute_of_a_container_subclass_is_rejected(base: type) -> None:
     kind = type("Batch", (base,), {"epoch": 0})
 
     def program(adapter: Adapter) -> None:

@@ -161,7 +161,7 @@ def test_faulty_kernel_on_one_rank_is_replaced(rank: int) -> None:
 
         with (
             mock.patch.object(torch, name, faulty if rank == 0 else kernel),
-            mock.patch.dict(self_check._verdicts, clear=True),
+            mock.patch.dict(self_check._cached_results, clear=True),
             warnings.catch_warnings(record=True) as caught,
         ):
             warnings.simplefilter("always")
