@@ -1,4 +1,4 @@
-"""The base classes of the Trainer's plugins, from each package that is installed."""
+"""Builds the base classes of the Trainer's plugins from each installed Lightning package."""
 
 from typing import TYPE_CHECKING
 

@@ -13,7 +13,7 @@ from torch.autograd.graph import get_gradient_edge
 from collectives._engine.autograd.join import is_constant
 from collectives._operations.host_values import CallKey, gather_json
 from collectives._protocol.records import add_to_counter, read_counter
-from collectives._training.coordination import counters
+from collectives._training.coordination import counter_store
 from collectives._training.ddp import check_same_tensors, shared_parameters
 from collectives._utils.reporting import RankAndSize, abbreviate, at_rank, rank_error
 from collectives._utils.torch_internals import rebuild_ddp_buckets, uses_ddp_reducer
@@ -62,8 +62,8 @@ class DDPGuard:
         self._all_parameters = set(ddp.parameters())
         self._reached: set[str] = set()
         # The node of the loss, for as long as no gradient has shown that this rank is not idle.
-        self._suspects: list[object] = []
-        self._run = ""
+        self._loss_nodes: list[object] = []
+        self._run_id = ""
         self._counter_name = (
             f"backward {at_rank(self._where)}: the count of idle ranks in the store"
         )
@@ -81,13 +81,15 @@ class DDPGuard:
         """Raise unless DDP has found the same parameters on all ranks."""
         check_same_tensors(self._shared, exchange)
         # The keys in the store start with rank 0's token, so earlier runs' keys do not count.
-        self._run = gather_json(exchange, CallKey("start_training"), secrets.token_hex(8), str)[0]
+        self._run_id = gather_json(exchange, CallKey("start_training"), secrets.token_hex(8), str)[
+            0
+        ]
 
     def _record(self, name: str, gradients: tuple[Tensor | None]) -> None:
         self._reached.add(name)
         if gradients[0] is not None:
             self._has_seen_gradient = True
-            self._suspects = []
+            self._loss_nodes = []
         elif len(self._reached) == len(self._parameters) and self._may_be_idle():
             self._count_as_idle()  # DDP's own hook runs next, and completes the reduction.
         if self._has_reduced_nothing:
@@ -111,11 +113,11 @@ class DDPGuard:
         self._reached.clear()
         self._has_reduced_nothing = False
         writes_zeros = self._reduces() and not self._ddp.find_unused_parameters
-        self._suspects = [loss.grad_fn] if writes_zeros else []
+        self._loss_nodes = [loss.grad_fn] if writes_zeros else []
 
     def _may_be_idle(self) -> bool:
         """Return whether no gradient has come, and the loss is a constant. This walks its graph."""
-        return bool(self._suspects) and is_constant(self._suspects, self._all_parameters)
+        return bool(self._loss_nodes) and is_constant(self._loss_nodes, self._all_parameters)
 
     def finish_backward(self, *, on_all_ranks: bool) -> None:
         """Take part in DDP's reduction if this rank's backward pass has not.
@@ -124,7 +126,7 @@ class DDPGuard:
             on_all_ranks: Whether the other ranks are known to have run a backward pass too.
         """
         is_idle = self._may_be_idle() if self._reached else not self._splits_backward
-        self._suspects = []
+        self._loss_nodes = []
         self._must_complete = self._reduces()
         if self._must_complete and (self._reached or on_all_ranks):
             if is_idle:
@@ -166,17 +168,17 @@ class DDPGuard:
         The other ranks cannot be asked beforehand, since they may be waiting in the all-reduce. So
         the ranks without gradients count each other in the store.
         """
-        parameters = self._trained_parameters()
+        parameters = self._trainable_parameters()
         if not parameters:
             return
-        remaining = self._trained_parameters(without=self._reached)
+        remaining = self._trainable_parameters(without=self._reached)
         if remaining:
             self._count_as_idle()
             self._run_hooks(remaining)
         device = parameters[0].device
         if device.type != "cpu":  # The count is final only once the all-reduce has ended.
             torch.accelerator.current_stream(device).synchronize()
-        store = counters(self._ddp.process_group)
+        store = counter_store(self._ddp.process_group)
         count = read_counter(store, self._key, self._counter_name)
         with_accumulated, idle_ranks = divmod(count, _ACCUMULATED)
         if idle_ranks == self._where.size:
@@ -191,15 +193,15 @@ class DDPGuard:
 
     def _count_as_idle(self) -> None:
         """Add this rank to the count, which must precede its last all-reduce of the pass."""
-        store = counters(self._ddp.process_group)
-        has_accumulated = any(x.grad is not None for x in self._trained_parameters())
+        store = counter_store(self._ddp.process_group)
+        has_accumulated = any(x.grad is not None for x in self._trainable_parameters())
         add_to_counter(store, self._key, 1 + _ACCUMULATED * has_accumulated, self._counter_name)
 
     @property
     def _key(self) -> str:
-        return f"{self._run}/{self._reductions}"
+        return f"{self._run_id}/{self._reductions}"
 
-    def _trained_parameters(self, without: Container[str] = ()) -> list[Tensor]:
+    def _trainable_parameters(self, without: Container[str] = ()) -> list[Tensor]:
         return [
             x for name, x in self._parameters.items() if x.requires_grad and name not in without
         ]

@@ -1,4 +1,4 @@
-"""A DDP strategy with which Fabric wraps, clips and saves a model whose ranks differ."""
+"""Defines the Fabric strategy that wraps, clips and saves a model with rank-local parameters."""
 
 from __future__ import annotations
 
@@ -8,15 +8,15 @@ from typing import TYPE_CHECKING, Any
 from torch.nn.parallel import DistributedDataParallel
 
 from collectives import RankLocalParameters
-from collectives._rank_local.save_load import read_own_checkpoint, write_checkpoint
-from collectives._rank_local.state import find_parts
+from collectives._rank_local.save_load import read_local_checkpoint, write_checkpoint
+from collectives._rank_local.state import find_local_state
 from collectives._training.ddp import needs_ddp
 from collectives._utils.overrides import override, restore
 from collectives._utils.torch_internals import ignored_by_ddp
 
 from . import internals
 from .packages import EitherPackage, import_packages
-from .rank_local import PartsMixin, sync_scaler
+from .rank_local import RankLocalMixinBase, sync_scaler
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -24,12 +24,12 @@ if TYPE_CHECKING:
     from torch import nn
     from torch.optim import Optimizer
 
-    from collectives._rank_local.state import PartsState
+    from collectives._rank_local.state import RankLocalState
 
     Method = Callable[..., Any]
 
 
-class RankLocalMixin(PartsMixin):
+class RankLocalMixin(RankLocalMixinBase):
     """Adds what :class:`RankLocalStrategy` does to a DDP strategy of your own, or to one device.
 
     It must be the first base class.
@@ -41,39 +41,40 @@ class RankLocalMixin(PartsMixin):
     """
 
     # The marked module cannot be found from an optimizer, a submodule or a state dict. Methods that
-    # get only such an object use the parts of the module that was marked last.
-    _latest: PartsState | None = None
-    _latest_split: PartsState | None = None  # This leaves independent replicas out.
+    # get only such an object use the state of the module that was marked last.
+    _latest: RankLocalState | None = None
+    _latest_sharded: RankLocalState | None = None  # This leaves independent replicas out.
 
-    def adopt(self, parts: PartsState) -> None:
-        """Take note of a module that has been marked."""
-        self._latest = parts
-        if not parts.independent:
-            self._latest_split = parts
-        sync_scaler(self.precision, parts.exchange)
+    def adopt(self, local_state: RankLocalState) -> None:
+        """Register a module that has rank-local parameters."""
+        self._latest = local_state
+        if not local_state.independent:
+            self._latest_sharded = local_state
+        sync_scaler(self.precision, local_state.exchange)
         control = internals.backward_sync_control(self)
         if control is not None:
             override(control, "no_backward_sync", _no_backward_sync)
 
     def setup_module(self, module: nn.Module) -> Any:
-        """Prepare the parts, and wrap the module unless DDP would have nothing to average."""
-        parts = find_parts(module)
+        """Prepare the local state, and wrap the module unless DDP has nothing to average."""
+        local_state = find_local_state(module)
         latest = self._latest
-        if parts is not None:
+        if local_state is not None:
             if latest is None:  # A LightningModule is marked before it has a Fabric.
-                self.adopt(parts)
-            parts.prepare()  # Fabric has converted and moved the module, which may also be a copy.
+                self.adopt(local_state)
+            # Fabric has converted and moved the module, which may also be a copy.
+            local_state.prepare()
         elif latest is not None and (not latest.is_prepared or module in latest.module.modules()):
             latest.prepare()
         if _is_all_local(module):
             return module
         wrapped = super().setup_module(module)
-        if parts is not None and isinstance(wrapped, DistributedDataParallel):
-            parts.watch(wrapped)
+        if local_state is not None and isinstance(wrapped, DistributedDataParallel):
+            local_state.watch_ddp(wrapped)
         return wrapped
 
     def setup_optimizer(self, optimizer: Optimizer) -> Any:
-        """Refuse an optimizer of the parts that needs the same parameters on all ranks."""
+        """Reject an optimizer that needs the same parameters on all ranks but gets local ones."""
         latest = self._latest
         parameters = {x for group in optimizer.param_groups for x in group["params"]}
         if latest is not None and not parameters.isdisjoint(latest.module.parameters()):
@@ -83,13 +84,13 @@ class RankLocalMixin(PartsMixin):
     def clip_gradients_norm(
         self, module: nn.Module, optimizer: Optimizer, *args: Any, **options: Any
     ) -> Any:
-        """Clip by the norm over all ranks, since another rank's optimizer may hold local parts."""
-        parts = find_parts(module) or self._latest_split
-        if parts is None:
+        """Clip by the global norm, since another rank's optimizer may have local tensors."""
+        local_state = find_local_state(module) or self._latest_sharded
+        if local_state is None:
             return super().clip_gradients_norm(module, optimizer, *args, **options)
         self.precision.unscale_gradients(optimizer)
         parameters = self.precision.main_params(optimizer)
-        return RankLocalParameters(parts).clip_grad_norm_(parameters, *args, **options)
+        return RankLocalParameters(local_state).clip_grad_norm_(parameters, *args, **options)
 
     def save_checkpoint(
         self,
@@ -98,37 +99,37 @@ class RankLocalMixin(PartsMixin):
         storage_options: object = None,
         filter: object = None,  # noqa: A002 - Fabric passes it by this name.
     ) -> None:
-        """Write the parts of all ranks to one file."""
-        parts = self._parts_in(state)
-        if parts is None:
+        """Write every rank's shard to one file."""
+        local_state = self._find_local_state_in(state)
+        if local_state is None:
             super().save_checkpoint(path, state, storage_options, filter)
             return
         checkpoint = internals.convert_state(self, state, filter or {})
-        write_checkpoint(parts, path, checkpoint, state, self._find_writer(storage_options))
+        write_checkpoint(local_state, path, checkpoint, state, self._find_writer(storage_options))
 
     def load_checkpoint(self, path: Any, state: Any = None, *args: Any, **options: Any) -> Any:
-        """Read this rank's part of a file."""
+        """Read this rank's shard from a file."""
         is_raw = state is not None and not isinstance(state, dict)  # This is fabric.load_raw.
-        parts = None if is_raw else self._parts_in(state or {})
-        if parts is None:
+        local_state = None if is_raw else self._find_local_state_in(state or {})
+        if local_state is None:
             return super().load_checkpoint(path, state, *args, **options)
 
-        def read_part(_plugin: object, read_file: Method, path: str, **file_options: Any) -> Any:
-            return read_own_checkpoint(parts, path, state or {}, read_file, file_options)
+        def read_shard(_plugin: object, read_file: Method, path: str, **file_options: Any) -> Any:
+            return read_local_checkpoint(local_state, path, state or {}, read_file, file_options)
 
         # Fabric reads and applies a checkpoint in one method, of which only the reading changes.
-        override(self.checkpoint_io, "load_checkpoint", read_part)
+        override(self.checkpoint_io, "load_checkpoint", read_shard)
         try:
             return super().load_checkpoint(path, state, *args, **options)
         finally:
             restore(self.checkpoint_io, "load_checkpoint")
 
-    def _parts_in(self, state: dict[str, Any]) -> PartsState | None:
-        """Return the parts of the first marked module in a state, or else the latest."""
+    def _find_local_state_in(self, state: dict[str, Any]) -> RankLocalState | None:
+        """Return the local state of the first marked module in ``state``, or else the latest."""
         for value in state.values():
-            parts = find_parts(value)
-            if parts is not None:
-                return parts
+            local_state = find_local_state(value)
+            if local_state is not None:
+                return local_state
         return self._latest
 
 
@@ -153,8 +154,8 @@ class RankLocalStrategy(_FabricBase):
     """Fabric's ``DDPStrategy`` for a model whose ranks differ. It takes the same arguments.
 
     :func:`~collectives.rank_local` and :func:`~collectives.independent_replicas` need it. Once a
-    model is marked, ``fabric.clip_gradients``, ``fabric.save`` and ``fabric.load`` cover all parts,
-    so all ranks must call them. It also overrides a method of the ``GradScaler``.
+    model is marked, ``fabric.clip_gradients``, ``fabric.save`` and ``fabric.load`` cover all
+    shards, so all ranks must call them. It also overrides a method of the ``GradScaler``.
 
     Example::
 
@@ -165,11 +166,11 @@ class RankLocalStrategy(_FabricBase):
 
 
 def _is_all_local(module: nn.Module) -> bool:
-    """Return whether a module has rank-local parts, and no trainable parameter besides them.
+    """Return whether a module has rank-local tensors and no other trainable parameters.
 
-    DDP would refuse it. A frozen module without parts is left to DDP, since it may be a mistake.
+    DDP would reject it. Any other frozen module is left to DDP, since it may be a mistake.
     """
-    is_marked = find_parts(module) is not None or bool(ignored_by_ddp(module))
+    is_marked = find_local_state(module) is not None or bool(ignored_by_ddp(module))
     return is_marked and not needs_ddp(module)
 
 

@@ -1,4 +1,4 @@
-"""The private names of Lightning. Only the strategies and callbacks that a user asks for need any.
+"""Wraps the private Lightning API. Only the opt-in strategies and callbacks need it.
 
 A name that is read with a default is one that a release can lack without harm.
 """
@@ -65,7 +65,7 @@ def signal_handlers(connector: Any) -> tuple[object, object]:
     return notify, connector._slurm_sigusr_handler_fn  # private Lightning API
 
 
-# ---- strategies and rank-local parts -------------------------------------------------------------
+# ---- strategies and rank-local parameters --------------------------------------------------------
 
 
 def convert_batch_norms(strategy: Any) -> None:

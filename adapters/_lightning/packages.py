@@ -1,4 +1,4 @@
-"""Lets one class serve both ``lightning`` and its standalone packages.
+"""Lets one class support both ``lightning`` and its standalone packages.
 
 ``pytorch_lightning`` and ``lightning_fabric`` are copies of the same code, and each copy accepts
 only subclasses of its own classes. Both are usually installed, and other libraries import either.

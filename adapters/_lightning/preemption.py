@@ -1,4 +1,4 @@
-"""The callback that tells :class:`~.signals.DeferredSignals` where the Trainer's loops are.
+"""Defines the callback that reports the Trainer's progress to :class:`~.signals.DeferredSignals`.
 
 A checkpoint resumes exactly only if Lightning has run all hooks of a batch or an epoch, and has
 updated its counters. No hook comes that late, so the callback wraps ``on_advance_end`` of both
@@ -61,23 +61,23 @@ class Preemption(Callback):
     def setup(self, trainer: Any, *_: Any, **__: Any) -> None:
         """Wrap the methods, if this is a ``fit`` on several ranks."""
         if trainer.state.fn == "fit" and make_world(trainer) is not None:
-            # If this rank raises, that callback tells the ranks that wait for it in a meeting.
+            # If this rank raises, that callback tells the ranks that wait for it at a sync point.
             install_callback(trainer)
             for target, name, wrapper in _wrappers(trainer):
                 override(target, name, wrapper)
 
     def on_train_start(self, *_: Any, **__: Any) -> None:
-        """Meet for the first time."""
+        """Run the first cross-rank signal check."""
         if self.signals is not None:
             self.signals.start_training()
 
     def on_train_batch_end(self, *_: Any, **__: Any) -> None:
-        """Ask for a meeting after the remaining hooks of this batch."""
+        """Request a sync after the remaining hooks of this batch."""
         if self.signals is not None:
             self.signals.end_training_batch()
 
     def on_validation_batch_start(self, trainer: Any, *_: Any, **__: Any) -> None:
-        """Meet between two validation batches."""
+        """Sync the ranks between two validation batches."""
         if self.signals is not None and not trainer.sanity_checking:
             self.signals.start_validation_batch()
 
@@ -91,7 +91,7 @@ class Preemption(Callback):
         self.teardown(trainer)
 
     def teardown(self, trainer: Any, *_: Any, **__: Any) -> None:
-        """Restore the loops, and serve the signals that have come after the last meeting."""
+        """Restore the loops, and handle the signals that arrived after the last sync point."""
         for target, name, _wrapper in _wrappers(trainer):
             restore(target, name)
         signals = self.signals
@@ -125,7 +125,7 @@ def _take_over_handlers(connector: Any, register: Callable[[], None]) -> None:
 
 
 def _end_batch(loop: EpochLoop, validate: Callable[[object], None], data_fetcher: object) -> None:
-    """Surround the validation that may follow a batch with the meetings."""
+    """Sync the ranks before and after the validation that may follow a batch."""
     signals = _find_callback(loop.trainer).signals
     if signals is not None:
         signals.before_validation(loop)
@@ -135,7 +135,7 @@ def _end_batch(loop: EpochLoop, validate: Callable[[object], None], data_fetcher
 
 
 def _end_epoch(loop: FitLoop, run_hooks: Callable[[], None]) -> None:
-    """Let the ranks meet after all hooks of a training epoch."""
+    """Sync the ranks after all hooks of a training epoch."""
     run_hooks()
     signals = _find_callback(loop.trainer).signals
     if signals is not None:

@@ -1,4 +1,4 @@
-"""What the strategies for rank-local parts share, and the check that a run has one of them."""
+"""Defines the base of both rank-local strategies, and checks that a run uses one of them."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from collectives._rank_local.checkpoint_file import write_file
 from collectives._rank_local.gradients import share_overflows
-from collectives._rank_local.state import find_parts
+from collectives._rank_local.state import find_local_state
 from collectives.errors import ContextError
 
 from .trainer_state import is_plain_ddp
@@ -16,14 +16,14 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from collectives import Exchange
-    from collectives._rank_local.state import PartsState
+    from collectives._rank_local.state import RankLocalState
 
     from .type_hints import LightningModule, Trainer
 
 _Strategy: Any = object  # This stands for the class that a mixin is combined with.
 
 
-class PartsMixin(_Strategy):  # type: ignore[misc]
+class RankLocalMixinBase(_Strategy):  # type: ignore[misc]
     """The base of the mixins for a Trainer and for Fabric."""
 
     def _find_writer(self, storage_options: object) -> Callable[..., object]:
@@ -44,10 +44,12 @@ def sync_scaler(precision: object, exchange: Exchange | None) -> None:
         share_overflows(scaler, exchange)
 
 
-def check_strategy(strategy: object, parts: PartsState, *, exporter: str) -> None:
-    """Raise unless a strategy keeps the parts apart. ``exporter`` exports such a strategy."""
+def check_strategy(strategy: object, local_state: RankLocalState, *, exporter: str) -> None:
+    """Raise unless a strategy supports ``rank_local``. ``exporter`` exports one that does."""
     bases = [base.__name__ for base in type(strategy).__mro__]
-    comes_first = "PartsMixin" in bases and "Strategy" in bases[bases.index("PartsMixin") :]
+    comes_first = (
+        "RankLocalMixinBase" in bases and "Strategy" in bases[bases.index("RankLocalMixinBase") :]
+    )
     if not is_plain_ddp(strategy) and "SingleDeviceStrategy" not in bases:
         alternative = (
             "Or store the parts as DTensors under ModelParallelStrategy, and read them with"
@@ -61,30 +63,30 @@ def check_strategy(strategy: object, parts: PartsState, *, exporter: str) -> Non
     else:
         return
     raise ContextError(
-        f"{parts.operation}: {type(strategy).__name__} would wrap, save and resume the parts as"
-        " ordinary weights; pass strategy=RankLocalStrategy(), after"
+        f"{local_state.operation}: {type(strategy).__name__} would wrap, save and resume the parts"
+        " as ordinary weights; pass strategy=RankLocalStrategy(), after"
         f" `from {exporter} import RankLocalStrategy`. {alternative}"
     )
 
 
-def check_trainer(trainer: Trainer, parts: PartsState) -> None:
-    """Raise if a Trainer would take parts for replicas. Any may evaluate on one device."""
+def check_trainer(trainer: Trainer, local_state: RankLocalState) -> None:
+    """Raise if a Trainer would treat shards as replicas. Single-device evaluation is allowed."""
     if trainer.world_size > 1 or trainer.state.fn == "fit":
         # In a project with its own `adapters`, this is collectives.adapters.lightning.
-        exporter = __name__.replace("_lightning.parts", "lightning")
-        check_strategy(trainer.strategy, parts, exporter=exporter)
+        exporter = __name__.replace("_lightning.rank_local", "lightning")
+        check_strategy(trainer.strategy, local_state, exporter=exporter)
 
 
 def check_run(trainer: Trainer, module: LightningModule) -> None:
     """At the start of a run, apply :func:`check_trainer` if the module has been marked."""
-    parts = find_parts(module)
-    if parts is not None:
-        check_trainer(trainer, parts)
+    local_state = find_local_state(module)
+    if local_state is not None:
+        check_trainer(trainer, local_state)
 
 
 def check_evaluation(trainer: Trainer, module: LightningModule) -> None:
-    """Raise if a stock strategy would evaluate only one rank's part, after loading any file."""
-    parts = find_parts(module)
-    if parts is not None and not isinstance(trainer.strategy, PartsMixin):
-        parts.prepare()  # This raises unless the module holds the weights of all ranks.
-        parts.end_run()
+    """Raise if a built-in strategy would evaluate only one rank's shard, after loading any file."""
+    local_state = find_local_state(module)
+    if local_state is not None and not isinstance(trainer.strategy, RankLocalMixinBase):
+        local_state.prepare()  # This raises unless the module holds the weights of all ranks.
+        local_state.end_run()

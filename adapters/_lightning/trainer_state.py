@@ -40,31 +40,31 @@ _EXACT_SAMPLERS = (
 
 
 def read_context(
-    runtime: Trainer | Fabric, choice: GroupChoice, *, source: str, hint: str
+    framework: Trainer | Fabric, choice: GroupChoice, *, source: str, hint: str
 ) -> Context:
     """Return the validated context of a Trainer or Fabric, which have the same attributes."""
-    device = runtime.strategy.root_device
+    device = framework.strategy.root_device
     # A strategy without a process group, such as that of XLA, must not be taken for a single rank.
     # Fabric's XLA strategy has no process_group_backend. The Trainer's XLA strategy inherits that
     # attribute, but has no group even while it runs.
-    needs_group = hasattr(runtime.strategy, "process_group_backend") and not is_running(runtime)
+    needs_group = hasattr(framework.strategy, "process_group_backend") and not is_running(framework)
     if needs_group and not dist.is_initialized():  # The ranks have yet to start, or have ended.
         return find_context(choice, source=source, hint=hint, device=device)
     reported = Context(
-        rank=runtime.global_rank,
-        size=runtime.world_size,
-        local_rank=runtime.local_rank,
-        node_rank=runtime.node_rank,
+        rank=framework.global_rank,
+        size=framework.world_size,
+        local_rank=framework.local_rank,
+        node_rank=framework.node_rank,
         device=device,
         group=None,
         source=source,
     )
-    return complete_context(reported, choice, hint=hint, strategy=runtime.strategy)
+    return complete_context(reported, choice, hint=hint, strategy=framework.strategy)
 
 
-def is_running(runtime: object) -> TypeGuard[Trainer]:
+def is_running(framework: object) -> TypeGuard[Trainer]:
     """Return whether this is a Trainer in ``fit``, ``validate``, ``test`` or ``predict``."""
-    return hasattr(runtime, "state") and runtime.state.status == "running"
+    return hasattr(framework, "state") and framework.state.status == "running"
 
 
 def find_package(trainer: Trainer) -> Any:
@@ -98,9 +98,9 @@ def is_overridden(owner: object, *hooks: str) -> bool:
     return False
 
 
-def optimizes_something(runtime: Trainer | Strategy) -> bool:
+def optimizes_something(framework: Trainer | Strategy) -> bool:
     """Return whether an optimizer of this rank has a parameter that is not empty."""
-    for optimizer in runtime.optimizers:
+    for optimizer in framework.optimizers:
         for group in optimizer.param_groups:
             if any(x.numel() > 0 for x in group["params"]):
                 return True

@@ -1,4 +1,4 @@
-"""Lightning's classes, which this module has only for type checkers.
+"""Imports Lightning's classes for type checkers only.
 
 The standalone packages are copies of ``lightning``, so its classes stand for theirs in private
 code. A public signature must accept the classes of both packages, and uses a protocol or ``Any``.

@@ -29,7 +29,7 @@ _HINT = "return even_steps(loader, self.exchange) from train_dataloader()"
 
 
 class EvenBatches:
-    """Compares the ranks in every batch, until they are known to stay together or have parted.
+    """Compares the ranks in every batch, until they are known to stay together or have diverged.
 
     Loaders of equal, exact lengths thus cost one comparison in a whole run, or in each epoch if
     they are reloaded.
@@ -37,25 +37,25 @@ class EvenBatches:
     Args:
         trainer: The Trainer, whose training starts.
         world: An Exchange over all of its ranks, each of which must make the same calls.
-        on_parting: Called on all ranks when they part, which is their last chance to communicate.
+        on_divergence: Called on all ranks when they diverge, as a last chance to communicate.
         has_ddp: Whether DDP averages gradients over all ranks.
 
     Attributes:
-        has_parted: Whether the ranks may be in different epochs.
+        has_diverged: Whether the ranks may be in different epochs.
     """
 
     def __init__(
-        self, trainer: Trainer, world: Exchange, on_parting: Callable[[], None], *, has_ddp: bool
+        self, trainer: Trainer, world: Exchange, on_divergence: Callable[[], None], *, has_ddp: bool
     ) -> None:
-        self.has_parted = False
+        self.has_diverged = False
         self._trainer: Any = trainer
         self._world = world
-        self._on_parting = on_parting
+        self._on_divergence = on_divergence
         self._has_ddp = has_ddp
         self._is_decided = False
         self._has_started_batch = False
         self._may_warn = trainer.is_global_zero
-        self._compare(is_last=False)  # Ranks with parts may resume in different epochs.
+        self._compare(is_last=False)  # With rank_local, ranks may resume in different epochs.
 
     def start_batch(self) -> None:
         """Check whether only some ranks have this batch, or end their epoch with it."""
@@ -71,12 +71,12 @@ class EvenBatches:
         self._has_started_batch = False
 
     def end_epoch(self) -> None:
-        """Meet the ranks that go on, if the loader was empty or has ended before its length."""
+        """Sync with the ranks that continue, if the loader was empty or ended early."""
         self._has_started_batch = False
         if not _is_last_batch(self._trainer) and not _stops(self._trainer):
             self._compare(is_last=True)
         if self._trainer.reload_dataloaders_every_n_epochs:
-            self._is_decided = self.has_parted
+            self._is_decided = self.has_diverged
 
     def _compare(self, *, is_last: bool, is_padding: bool = False) -> None:
         if self._is_decided:
@@ -86,17 +86,17 @@ class EvenBatches:
         length = _UNKNOWN if math.isinf(count) else count
         is_exact = all(map(is_plain_loader, flatten_loaders(trainer.train_dataloader)))
         batch = (trainer.current_epoch, trainer.fit_loop.batch_idx)
-        own = (length, is_exact, is_padding, *batch, is_last, trainer.accumulate_grad_batches)
-        minima, maxima = min_and_max(self._world, CallKey("count_batches"), own)
+        local = (length, is_exact, is_padding, *batch, is_last, trainer.accumulate_grad_batches)
+        minima, maxima = min_and_max(self._world, CallKey("count_batches"), local)
         shortest, all_are_exact, all_are_padding, *lowest_position = minima
         longest, _, any_is_padding, *highest_position = maxima
-        self.has_parted = lowest_position != highest_position
-        self._is_decided = self.has_parted or (shortest == longest and all_are_exact > 0)
+        self.has_diverged = lowest_position != highest_position
+        self._is_decided = self.has_diverged or (shortest == longest and all_are_exact > 0)
         if _UNKNOWN < shortest < longest:
             self._warn_once(f"the ranks have {shortest} to {longest} training batches")
-        if self.has_parted:
+        if self.has_diverged:
             self._warn_once("the ranks have different numbers of training batches")
-            self._on_parting()
+            self._on_divergence()
         if any_is_padding and not all_are_padding:
             self._report_skipped_step()
 

@@ -1,16 +1,16 @@
-"""Models whose ranks have different parameters. Start in ``local_parts``.
+"""Supports models whose parameters differ across ranks. Start in ``parameters``.
 
-``local_parts``  ``rank_local``, ``independent_replicas`` and ``RankLocalParameters``
-``state``        what a marked module keeps, and its hooks. The adapters drive this
-``selection``    finds the local tensors, and puts them on DDP's ignore list
-``run``          divides each of their gradients by the number of parts as it is accumulated
-``gradients``    the averaging, the norm and the scaler
-``first_batch``  checks that the ranks get the samples that they need
-``weights``      follows which part a module holds, through its state dicts
-``saving``       saves and loads the objects of a training job
-``entries``      converts between the parts and the whole model
-``checkpoint``   the way of the entries to the file and back
-``origin``       the note that says whose part a state dict is
+``parameters``        defines ``rank_local``, ``independent_replicas`` and ``RankLocalParameters``
+``state``             stores a module's rank-local state, which the adapters drive
+``selection``         finds the rank-local tensors and adds them to DDP's ignore list
+``grad_hooks``        scales their gradients during backward and averages them across replicas
+``gradients``         implements gradient averaging, norms and ``GradScaler`` synchronization
+``batch_checks``      checks that the ranks' first batches match ``samples=``
+``state_dict_hooks``  tracks which shard a module contains through its state dicts
+``provenance``        defines the metadata that records which shard a state dict contains
+``save_load``         coordinates saving and loading a checkpoint across ranks
+``checkpoint_file``   defines the file format, and gathers the shards on rank 0
+``resharding``        converts checkpoint entries between the shards and the full model
 
-This package knows only torch. ``adapters/_lightning/strategy.py`` connects it to Lightning.
+This package only depends on PyTorch. ``adapters/_lightning/strategy.py`` connects it to Lightning.
 """

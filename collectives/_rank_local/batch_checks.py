@@ -1,4 +1,4 @@
-"""Checks on the first batch of a run that the ranks get the samples that ``rank_local`` names."""
+"""Checks that the ranks' first batches match the ``samples=`` argument of ``rank_local``."""
 
 from __future__ import annotations
 
@@ -21,25 +21,32 @@ from ..topology._group import full_group
 
 if TYPE_CHECKING:
     from ..exchange import Exchange
-    from .selection import Place, Selection
+    from .selection import Selection, ShardPlacement
 
 
 def compare_batches(
-    batch: object, selection: Selection, place: Place, exchange: Exchange, *, is_guess: bool
+    batch: object,
+    selection: Selection,
+    placement: ShardPlacement,
+    exchange: Exchange,
+    *,
+    is_guess: bool,
 ) -> None:
     """Raise on all ranks if their batches contradict ``samples=``. All ranks must call this.
 
     With ``is_guess``, only warn on rank 0. The arguments of DDP may be a warm-up on zeros, or
     include the rank, in a healthy job.
     """
-    if selection.samples == "own" or place.parts == 1:
+    if selection.samples == "own" or placement.num_shards == 1:
         return
-    own = _batch_checksum(batch, selection)
+    local_checksum = _batch_checksum(batch, selection)
 
-    # The ranks along the axis are those that have the same position among their copies.
-    rows = gather_integers(exchange, CallKey("compare_batches"), [place.copies.position, own])
+    # The ranks along the axis are those that have the same position among their replicas.
+    gathered = gather_integers(
+        exchange, CallKey("compare_batches"), [placement.replicas.position, local_checksum]
+    )
     models: defaultdict[int, dict[int, int]] = defaultdict(dict)
-    for rank, (position, value) in enumerate(rows):
+    for rank, (position, value) in enumerate(gathered):
         if value:
             models[position][rank] = value
     for by_rank in models.values():
@@ -52,7 +59,7 @@ def compare_batches(
                 " alike on these ranks. If all ranks of the job need the same batches,"
                 ' use_distributed_sampler=False also works. If they divide a dataset, pass "split"'
             )
-        elif selection.samples == "split" and are_equal and len(by_rank) == place.parts:
+        elif selection.samples == "split" and are_equal and len(by_rank) == placement.num_shards:
             problem = f'ranks {list(by_rank)} got the same first batch, but samples="split"'
             hint = "give the DataLoader a DistributedSampler, or each rank its share of a stream"
         else:
@@ -70,17 +77,20 @@ def compare_batches(
 def compare_evaluation_batches(batch: object, selection: Selection, exchange: Exchange) -> None:
     """Warn if ranks that need the same samples evaluate different ones.
 
-    Different samples are not an error, because an evaluation need not use the parts.
-    Only the ranks along the axis meet, because the loader of another replica may be empty.
+    Different samples are not an error, because an evaluation need not use the rank-local
+    parameters. Only the ranks along the axis sync, because the loader of another replica may be
+    empty.
     """
     if selection.samples != "same":
         return
     group = full_group(exchange.topology, exchange.rank)
     if selection.axis is not None:
         group = find_group(exchange.topology, exchange.rank, selection.axis, "rank_local")
-    own = _batch_checksum(batch, selection)
-    rows = gather_integers(exchange, CallKey("compare_evaluation_batches"), [own], group)
-    if len({value for (value,) in rows if value}) > 1:
+    local_checksum = _batch_checksum(batch, selection)
+    gathered = gather_integers(
+        exchange, CallKey("compare_evaluation_batches"), [local_checksum], group
+    )
+    if len({value for (value,) in gathered if value}) > 1:
         warnings.warn(
             f"rank_local: ranks {list(group.ranks)} got different evaluation batches, but"
             ' samples="same", so outputs that combine their parts are wrong. Pass'

@@ -1,4 +1,4 @@
-"""Saves a model whose ranks differ in one ordinary file, as if one process held the whole model.
+"""Saves a model whose ranks differ in one ordinary file, as if one process held the full model.
 
 Rank 0 collects the rank-local entries (see ``resharding.py``) and adds them to its own checkpoint.
 Whatever else another rank saves, such as the state of its data loader, goes under ``"by_rank"`` if
@@ -30,14 +30,14 @@ from .._protocol.records import PathText
 from .._training.coordination import run_on_all_ranks
 from .._utils.torch_internals import pytree, state_dict_metadata, with_metadata
 from ..errors import CheckpointError
-from .provenance import SLICES, without_origin
-from .resharding import ABSENT, PARAMS, WHOLE_MODEL, is_by_part
+from .provenance import SLICE_SIZES_KEY, without_provenance
+from .resharding import FULL_MODEL, MISSING, PARAMS, is_by_shard
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
     from ..exchange import Exchange
-    from .resharding import Catalog, Location, Scope
+    from .resharding import Location, Resharder, Scope
 
     Checkpoint = dict[str, Any]
     Path = str | os.PathLike[str]
@@ -51,7 +51,7 @@ _CHUNK_BYTES = 8 << 20
 
 
 def read_checkpoint(path: Path, *, weights_only: bool = True) -> list[Checkpoint]:
-    """Return a checkpoint once for each part, with that part's weights and other state.
+    """Return a checkpoint once for each shard, with that shard's weights and other state.
 
     A checkpoint is an ordinary file, so you need this function only for independent replicas, and
     for local tensors that have equal names and no ``dims``. It needs no process group. The tensors
@@ -63,7 +63,7 @@ def read_checkpoint(path: Path, *, weights_only: bool = True) -> list[Checkpoint
         weights_only: See ``torch.load``. Pass ``False`` only for files that you trust.
 
     Returns:
-        A list of dictionaries, which has only one if nothing is stored by part. Lightning's have
+        A list of dictionaries, which has only one if nothing is stored by shard. Lightning's have
         the weights under ``"state_dict"``.
 
     Example:
@@ -79,34 +79,34 @@ def read_checkpoint(path: Path, *, weights_only: bool = True) -> list[Checkpoint
         ...     [replica["model"]["bias"].item() for replica in read_checkpoint(path)]
         [0.0, 1.0]
     """
-    whole = read_file(path, weights_only=weights_only)
-    rests = dict(reversed(whole.pop(_BY_RANK, [])))  # Of its copies, the first stands for a part.
-    counts = [x["parts"] for x in pytree.tree_leaves(whole, is_by_part) if is_by_part(x)]
+    full = read_file(path, weights_only=weights_only)
+    rests = dict(reversed(full.pop(_BY_RANK, [])))  # Use each shard's first replica.
+    counts = [x["num_shards"] for x in pytree.tree_leaves(full, is_by_shard) if is_by_shard(x)]
     checkpoints = []
-    for part in range(max(counts, default=1)):
-        rest = rests.get(part, {})
-        own = {key: _deserialize(x, weights_only=weights_only) for key, x in rest.items()}
-        checkpoints.append(_version_of_part(whole, part, own))
+    for shard in range(max(counts, default=1)):
+        rest = rests.get(shard, {})
+        local = {key: _deserialize(x, weights_only=weights_only) for key, x in rest.items()}
+        checkpoints.append(_extract_shard(full, shard, local))
     return checkpoints
 
 
-def _version_of_part(tree: Any, part: int, own: Any = ABSENT) -> Any:
-    """Return a part's version of a tree. What it has saved by itself, ``own``, takes precedence."""
-    if is_by_part(tree):
-        return tree["by_part"].get(part, ABSENT)
-    if type(tree) is list and type(own) is not list:
-        return [_version_of_part(x, part) for x in tree]
+def _extract_shard(tree: Any, shard: int, local: Any = MISSING) -> Any:
+    """Return a shard's version of a tree. Its per-rank state, ``local``, takes precedence."""
+    if is_by_shard(tree):
+        return tree["by_shard"].get(shard, MISSING)
+    if type(tree) is list and type(local) is not list:
+        return [_extract_shard(x, shard) for x in tree]
     if type(tree) is list:
-        versions = [_version_of_part(x, part, saved) for x, saved in zip(tree, own, strict=False)]
-        return versions + own[len(tree) :]
+        versions = [_extract_shard(x, shard, saved) for x, saved in zip(tree, local, strict=False)]
+        return versions + local[len(tree) :]
     if not isinstance(tree, dict):
-        return tree if own is ABSENT else own
-    own = own if isinstance(own, dict) else {}
+        return tree if local is MISSING else local
+    local = local if isinstance(local, dict) else {}
     version = tree.copy()
-    version.update(own)
+    version.update(local)
     for key, value in tree.items():
-        version[key] = _version_of_part(value, part, own.get(key, ABSENT))
-        if version[key] is ABSENT:
+        version[key] = _extract_shard(value, shard, local.get(key, MISSING))
+        if version[key] is MISSING:
             del version[key]
     return version
 
@@ -147,8 +147,8 @@ def agree_on_path(exchange: Exchange, path: Path) -> str:
     filesystem, plain_path = url_to_fs(first)
     if not filesystem.exists(plain_path):
         return str(path)
-    own_filesystem, own_path = url_to_fs(str(path))
-    if own_path != plain_path and own_filesystem.exists(own_path):
+    requested_filesystem, requested_path = url_to_fs(str(path))
+    if requested_path != plain_path and requested_filesystem.exists(requested_path):
         # This is no error, because best_model_path may follow a rank's own metric.
         warnings.warn(
             f"load_checkpoint: rank {exchange.rank} was given {path}, but reads its part of rank"
@@ -162,25 +162,25 @@ def agree_on_path(exchange: Exchange, path: Path) -> str:
 
 
 @torch.no_grad()
-def gather_whole(
-    exchange: Exchange, catalog: Catalog, checkpoint: Checkpoint, scopes: Scopes
+def gather_full_checkpoint(
+    exchange: Exchange, resharder: Resharder, checkpoint: Checkpoint, scopes: Scopes
 ) -> Checkpoint:
-    """Return the checkpoint of the whole model on rank 0. All ranks must call this.
+    """Return the checkpoint of the full model on rank 0. All ranks must call this.
 
     The other ranks first describe what they will send, so that rank 0 can allocate the result.
     Their tensors then arrive in it one after another.
     """
     together = partial(run_on_all_ranks, exchange, _SAVE, kind=CheckpointError)
-    contribution = _Contribution(catalog, checkpoint, scopes)
+    contribution = _Contribution(resharder, checkpoint, scopes)
     is_first = exchange.rank == 0
     summary = together(contribution.summarize if is_first else list)
-    of_first = set(gather_json(exchange, CallKey(_SAVE), summary, list[str])[0])
-    own = together(partial(contribution.select, of_first, is_first=is_first))
+    rank0_summary = set(gather_json(exchange, CallKey(_SAVE), summary, list[str])[0])
+    local = together(partial(contribution.select, rank0_summary, is_first=is_first))
 
-    outline = {} if is_first else pytree.tree_map_only(_is_large, lambda x: x.to("meta"), own)
+    outline = {} if is_first else pytree.tree_map_only(_is_large, lambda x: x.to("meta"), local)
     message = together(partial(_serialize, outline))
     gathered: Any = exchange.gather((message, len(message)), 0)
-    by_rank = [own]
+    by_rank = [local]
 
     def allocate() -> Checkpoint:
         if not is_first:
@@ -192,26 +192,26 @@ def gather_whole(
             by_rank.append(pytree.tree_map_only(_is_large, empty, tree))
         return contribution.merge(by_rank)
 
-    whole = together(allocate)
+    full = together(allocate)
     if is_first:
         for rank in range(1, exchange.size):
             _receive_tensors(exchange, rank, by_rank[rank])
     else:
-        _send_tensors(exchange, own)
-    return whole
+        _send_tensors(exchange, local)
+    return full
 
 
 class _Contribution:
-    """Divides a rank's checkpoint into what rank 0 has too, entries of its part, and the rest."""
+    """Divides a rank's checkpoint into what rank 0 has too, entries of its shard, and the rest."""
 
-    def __init__(self, catalog: Catalog, checkpoint: Checkpoint, scopes: Scopes) -> None:
-        self._catalog = catalog
+    def __init__(self, resharder: Resharder, checkpoint: Checkpoint, scopes: Scopes) -> None:
+        self._resharder = resharder
         self._scopes = scopes
         self._checkpoint = dict(checkpoint)
         self._metadata = {}  # The versions of the modules, which a state dict has as an attribute.
         for key, value in checkpoint.items():
-            if scopes.get(key, WHOLE_MODEL) and state_dict_metadata(value):
-                self._metadata[key] = without_origin(state_dict_metadata(value))
+            if scopes.get(key, FULL_MODEL) and state_dict_metadata(value):
+                self._metadata[key] = without_provenance(state_dict_metadata(value))
                 self._checkpoint[key] = dict(value)
 
     def summarize(self) -> list[str]:
@@ -220,9 +220,9 @@ class _Contribution:
 
         def remove(at: Location, _name: str, value: Any) -> Any:
             lines.append(self._describe(at, value))
-            return ABSENT
+            return MISSING
 
-        rest = _map(self._catalog, remove, self._checkpoint, self._scopes)
+        rest = _map(self._resharder, remove, self._checkpoint, self._scopes)
         lines += map(repr, _find_dicts(rest, ()))
         return lines + [_digest(key, _serialize(value)) for key, value in rest.items()]
 
@@ -230,47 +230,47 @@ class _Contribution:
         """Describe an entry. In an unknown place, even a shared tensor's may differ by rank."""
         return repr(at) if at[0] in self._scopes else _digest(repr(at), _serialize(value))
 
-    def select(self, of_first: set[str], *, is_first: bool) -> dict[str, Any]:
+    def select(self, rank0_summary: set[str], *, is_first: bool) -> dict[str, Any]:
         """Return what this rank adds to the file, given the summary of rank 0."""
-        catalog = self._catalog
+        resharder = self._resharder
         entries = {}
 
         def take(at: Location, name: str, value: Any) -> Any:
-            is_local = name == PARAMS or name in catalog.holders
+            is_local = name == PARAMS or name in resharder.shard_sizes
             # An entry stays in the rest if it is in an optimizer that rank 0 does not have.
-            if not is_local or repr(at[:-1]) not in of_first:
-                return ABSENT if self._describe(at, value) in of_first else value
-            if catalog.place.copies.position == 0:
+            if not is_local or repr(at[:-1]) not in rank0_summary:
+                return MISSING if self._describe(at, value) in rank0_summary else value
+            if resharder.placement.replicas.position == 0:
                 entries[at] = (name, value)
-            return ABSENT
+            return MISSING
 
-        rest = _map(catalog, take, self._checkpoint, self._scopes)
+        rest = _map(resharder, take, self._checkpoint, self._scopes)
         differing = {}
         for key, value in {} if is_first else rest.items():
             serialized = _serialize(value)
-            if _digest(key, serialized) not in of_first:
+            if _digest(key, serialized) not in rank0_summary:
                 differing[key] = serialized
-        part = catalog.place.part
-        return {"part": part, "entries": entries, "rest": differing, "metadata": self._metadata}
+        shard = resharder.placement.shard
+        return {"shard": shard, "entries": entries, "rest": differing, "metadata": self._metadata}
 
     def merge(self, by_rank: list[dict[str, Any]]) -> Checkpoint:
-        """On rank 0, return the whole checkpoint, given the results of :meth:`select`."""
-        whole = _map(self._catalog, lambda _at, _name, x: x, self._checkpoint, self._scopes)
-        parts: dict[tuple[Location, str], dict[int, Any]] = {}
+        """On rank 0, return the full checkpoint, given the results of :meth:`select`."""
+        full = _map(self._resharder, lambda _at, _name, x: x, self._checkpoint, self._scopes)
+        entries: dict[tuple[Location, str], dict[int, Any]] = {}
         for other in by_rank:
             for at, (name, value) in other["entries"].items():
-                parts.setdefault((at, name), {})[other["part"]] = value
-        for (at, name), by_part in parts.items():
-            _container(whole, at)[at[-1]] = self._catalog.merge(name, by_part)
-        for key in {at[0] for at, _ in parts if len(at) == 2} | self._metadata.keys():
+                entries.setdefault((at, name), {})[other["shard"]] = value
+        for (at, name), by_shard in entries.items():
+            _container(full, at)[at[-1]] = self._resharder.merge(name, by_shard)
+        for key in {at[0] for at, _ in entries if len(at) == 2} | self._metadata.keys():
             merged = {}
             for other in by_rank:
                 merged.update(other["metadata"].get(key, {}))
-            merged[""] = {**merged.get("", {}), SLICES: self._catalog.slice_sizes()}
-            whole[key] = with_metadata(whole[key], merged)
+            merged[""] = {**merged.get("", {}), SLICE_SIZES_KEY: self._resharder.slice_sizes()}
+            full[key] = with_metadata(full[key], merged)
         if any(other["rest"] for other in by_rank):
-            whole[_BY_RANK] = [(other["part"], other["rest"]) for other in by_rank]
-        return whole
+            full[_BY_RANK] = [(other["shard"], other["rest"]) for other in by_rank]
+        return full
 
 
 def _find_dicts(tree: object, at: Location) -> Iterator[Location]:
@@ -282,7 +282,7 @@ def _find_dicts(tree: object, at: Location) -> Iterator[Location]:
 
 
 def _is_large(x: object) -> bool:
-    """Return whether a value travels by itself, and not as a part of the description."""
+    """Return whether a value is sent separately rather than inside the outline."""
     is_plain = type(x) in (Tensor, torch.nn.Parameter)
     return is_plain and x.layout is torch.strided and x.dim() > 0 and not x.is_quantized  # type: ignore[attr-defined]
 
@@ -312,25 +312,25 @@ def _receive_tensors(exchange: Exchange, rank: int, tree: object) -> None:
 # ---- loading -------------------------------------------------------------------------------------
 
 
-def select_own(
+def select_local_checkpoint(
     exchange: Exchange,
-    catalog: Catalog,
-    whole: Checkpoint,
+    resharder: Resharder,
+    full: Checkpoint,
     scopes: Scopes,
     *,
     weights_only: bool | None = None,
 ) -> Checkpoint:
-    """Return this rank's checkpoint from the whole model's checkpoint, without communicating."""
+    """Return this rank's checkpoint from the full model's checkpoint, without communicating."""
     entries = {}
 
     def select(at: Location, name: str, value: Any) -> Any:
-        entries[at] = catalog.select(name, value, is_strict=at[0] in scopes)
+        entries[at] = resharder.select(name, value, is_strict=at[0] in scopes)
         return entries[at]
 
-    own = _map(catalog, select, whole, scopes)
-    by_rank = own.pop(_BY_RANK, None)
+    local = _map(resharder, select, full, scopes)
+    by_rank = local.pop(_BY_RANK, None)
     if by_rank is None:
-        return own
+        return local
     if len(by_rank) != exchange.size:
         if exchange.rank == 0:
             keys = sorted({key for _, rest in by_rank for key in rest})
@@ -339,26 +339,26 @@ def select_own(
                 f" checkpoint, but this run has {exchange.size}, so all get those of rank 0",
                 stacklevel=1,
             )
-        return own
+        return local
     _, rest = by_rank[exchange.rank]
-    own.update({key: _deserialize(x, weights_only=weights_only) for key, x in rest.items()})
+    local.update({key: _deserialize(x, weights_only=weights_only) for key, x in rest.items()})
     for at, value in entries.items():
-        if at[0] in rest and value is not ABSENT:
+        if at[0] in rest and value is not MISSING:
             with suppress(LookupError):  # This rank may lack an optimizer that rank 0 has.
-                _container(own, at).setdefault(at[-1], value)
-    return own
+                _container(local, at).setdefault(at[-1], value)
+    return local
 
 
 # ---- helpers -------------------------------------------------------------------------------------
 
 
-def _map(catalog: Catalog, function: Any, checkpoint: Checkpoint, scopes: Scopes) -> Checkpoint:
-    """Apply :meth:`Catalog.map_entries` to those values of a checkpoint that may have entries."""
+def _map(resharder: Resharder, function: Any, checkpoint: Checkpoint, scopes: Scopes) -> Checkpoint:
+    """Apply :meth:`Resharder.map_entries` to those values of a checkpoint that may have entries."""
     mapped = dict(checkpoint)
     for key, value in checkpoint.items():
-        scope = scopes.get(key, WHOLE_MODEL)
+        scope = scopes.get(key, FULL_MODEL)
         if scope and key != _BY_RANK:
-            mapped[key] = catalog.map_entries(function, value, (key,), scope)
+            mapped[key] = resharder.map_entries(function, value, (key,), scope)
     return mapped
 
 

@@ -1,4 +1,4 @@
-"""What the rank-local parts of a model need in each step, from its setup until the next one."""
+"""Installs the hooks that scale rank-local gradients and average them across replicas."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from torch.utils.weak import WeakIdKeyDictionary
 
 from .._operations.host_values import CallKey, gather_integers
-from .._training.coordination import is_equal_everywhere
+from .._training.coordination import is_equal_across_ranks
 from .._training.ddp import needs_ddp, shared_parameters, shared_tensors
 from .._training.initial_values import buffer_checksums, find_differing, tensor_checksums
 from .._utils.autograd_graph import protect
@@ -33,23 +33,25 @@ if TYPE_CHECKING:
     from .._engine.communicator import Communicator
     from .._utils.reporting import Ranked
     from ..exchange import Exchange
-    from .selection import Place, Selection
+    from .selection import Selection, ShardPlacement
 
 _DRIFT_CHECK_STEP = 10  # The shared parameters are compared once early, and at every checkpoint.
 
 
-class _Claim(NamedTuple):
-    """A run's hooks on a local parameter, and the number of ranks that hold that parameter."""
+class _Registration(NamedTuple):
+    """The hooks on a local parameter, their owner, and the parameter's number of replicas."""
 
-    run: weakref.ref[Run]
+    owner: weakref.ref[GradHooks]
     handles: list[RemovableHandle]
-    copies: int
+    num_replicas: int
 
 
 # A parameter may belong to two marked models, and an optimizer may cover both.
-_claims = WeakIdKeyDictionary()
-# The runs of each communicator in the order of their creation, which is the same on all ranks.
-_runs: weakref.WeakKeyDictionary[Communicator, list[weakref.ref[Run]]] = weakref.WeakKeyDictionary()
+_registrations = WeakIdKeyDictionary()
+# Each communicator's GradHooks in creation order, which is the same on all ranks.
+_hooks_by_communicator: weakref.WeakKeyDictionary[Communicator, list[weakref.ref[GradHooks]]] = (
+    weakref.WeakKeyDictionary()
+)
 
 
 @dataclass
@@ -70,23 +72,23 @@ class _OptimizerStep:
     is_due: bool = False
 
 
-class Run:
+class GradHooks:
     """Owns the hooks that give the local parameters their gradients. All ranks create it together.
 
     The backward pass of an exchange gives the gradient of the sum of the ranks' losses, which DDP
-    turns into the gradient of their mean. Local parameters need the same conversion. With ``parts``
-    different parts and ``copies`` copies of each, the conversion takes two steps: divide by
-    ``parts`` while the gradient is accumulated, and average over the copies when the backward pass
-    has ended. With 3 experts on 6 ranks, each gradient is divided by 3, and then averaged over 2
-    ranks.
+    turns into the gradient of their mean. Local parameters need the same conversion. With
+    ``num_shards`` different shards and multiple replicas of each, the conversion takes two steps:
+    divide by ``num_shards`` while the gradient is accumulated, and average over the replicas when
+    the backward pass has ended. With 3 experts on 6 ranks, each gradient is divided by 3, and then
+    averaged over 2 ranks.
 
     The second step is :meth:`finish_backward`. An adapter that knows when a pass ends calls it, and
     announces that with :meth:`start_backward`. In a plain loop, the first hook that runs in a pass
-    asks autograd to call it at the end. Without copies, neither is needed.
+    asks autograd to call it at the end. Without replicas, neither is needed.
 
     Args:
         selection: The local tensors.
-        place: The place of this rank.
+        placement: This rank's shard and its replicas.
         exchange: The user's Exchange, for the traffic of a step.
         companion: The Exchange for all other traffic.
     """
@@ -94,21 +96,21 @@ class Run:
     def __init__(
         self,
         selection: Selection,
-        place: Place,
+        placement: ShardPlacement,
         exchange: Exchange,
-        companion: Exchange,
+        control_exchange: Exchange,
     ) -> None:
-        self.place = place
+        self.placement = placement
         self._selection = selection
         self._exchange = exchange
-        self._companion = companion
-        self._divisor = 1 if selection.independent else place.parts
-        self.has_copies: bool = len(place.copies.ranks) > 1
+        self._control_exchange = control_exchange
+        self._divisor = 1 if selection.independent else placement.num_shards
+        self.has_replicas: bool = len(placement.replicas.ranks) > 1
 
         # The local tensors. Moving a module replaces its buffers, so only their names are kept.
         self._parameters: dict[str, Tensor] = {}
         self._buffer_names: list[str] = []
-        self._handles: list[RemovableHandle] = []  # The hooks other than those in _claims.
+        self._handles: list[RemovableHandle] = []  # The hooks other than those in _registrations.
 
         # What has been checked already.
         self._checked_parameters: list[int] | None = None
@@ -121,15 +123,15 @@ class Run:
         self._queued_pass: int | None = None  # The latest pass for whose end a hook has asked.
 
         communicator = exchange._endpoint.communicator
-        self._runs_with_copies = _runs.setdefault(communicator, [])
-        self._model_index = len(self._runs_with_copies)
+        self._hooks_with_replicas = _hooks_by_communicator.setdefault(communicator, [])
+        self._model_index = len(self._hooks_with_replicas)
         # The garbage collector cannot see through hooks, so they must not keep this object alive.
         self._reference = weakref.ref(self)
-        self._claim_parameters()
+        self._hook_parameters()
         if not needs_ddp(selection.module):
-            self._handles += replace_ddp(selection.module, companion)
-        if self.has_copies:
-            self._runs_with_copies.append(self._reference)
+            self._handles += replace_ddp(selection.module, control_exchange)
+        if self.has_replicas:
+            self._hooks_with_replicas.append(self._reference)
             # A joined backward pass ends here, even if it does not reach this rank's parameters.
             root_token = communicator.order.root_token
             hook = partial(_reach_root, self._reference)
@@ -141,11 +143,11 @@ class Run:
     @property
     def has_hooks(self) -> bool:
         """Whether the gradients would be wrong without this object."""
-        return self._divisor > 1 or self.has_copies
+        return self._divisor > 1 or self.has_replicas
 
-    def _claim_parameters(self) -> None:
+    def _hook_parameters(self) -> None:
         """Find the local tensors anew, and give the parameters among them their hooks."""
-        self._release_parameters()
+        self._unhook_parameters()
         tensors = self._selection.tensors()
         name_by_id = {}  # A tied parameter has several names, of which the last one is kept.
         self._buffer_names = []
@@ -158,21 +160,21 @@ class Run:
         if not self.has_hooks:
             return
         hook = partial(_accumulate, self._reference, self._divisor)
-        copies = len(self.place.copies.ranks)
+        num_replicas = len(self.placement.replicas.ranks)
         for parameter in self._parameters.values():
-            _release(parameter)  # Another run may have claimed it.
+            _unhook(parameter)  # Another GradHooks may have hooked it.
             handles = gradients.before_accumulation([parameter], hook)
-            _claims[parameter] = _Claim(self._reference, handles, copies)
+            _registrations[parameter] = _Registration(self._reference, handles, num_replicas)
 
-    def _release_parameters(self) -> None:
-        """Remove the hooks of the parameters, except those that another run has claimed since."""
+    def _unhook_parameters(self) -> None:
+        """Unhook the parameters, except those that another instance has hooked since."""
         for parameter in self._parameters.values():
-            if parameter in _claims and _claims[parameter].run is self._reference:
-                _release(parameter)
+            if parameter in _registrations and _registrations[parameter].owner is self._reference:
+                _unhook(parameter)
 
     def close(self) -> None:
         """Remove all hooks."""
-        self._release_parameters()
+        self._unhook_parameters()
         for handle in self._handles:
             handle.remove()
 
@@ -187,10 +189,10 @@ class Run:
         self._selection.check_modules(self._exchange)
         # functional_call puts other tensors in their place, but only for one pass.
         if all(isinstance(x, nn.Parameter) for x in parameters):
-            self._claim_parameters()
+            self._hook_parameters()
             self._checked_parameters = identities
 
-    def watch(self, ddp: DistributedDataParallel, hook: Callable[..., None]) -> None:
+    def watch_ddp(self, ddp: DistributedDataParallel, hook: Callable[..., None]) -> None:
         """Check a wrapper and, if it wraps the model, give it a forward pre-hook."""
         if self._checked_ddp is not None and self._checked_ddp() is ddp:
             return
@@ -199,26 +201,28 @@ class Run:
         module = self._selection.module
         wraps_compiled_model = list(ddp.module.children()) == [module]
         if ddp.module is module or wraps_compiled_model:
-            self._selection.hide_later_buffers(ddp)
+            self._selection.hide_future_buffers(ddp)
             self._handles.append(ddp.register_forward_pre_hook(hook, with_kwargs=True))
 
     def check_samples(self, batch: object, *, is_guess: bool = False) -> None:
         """Compare the ranks' batches, if this is the first one. See :func:`compare_batches`."""
         if not self._has_checked_samples:
             self._has_checked_samples = True
-            compare_batches(batch, self._selection, self.place, self._companion, is_guess=is_guess)
+            compare_batches(
+                batch, self._selection, self.placement, self._control_exchange, is_guess=is_guess
+            )
 
     def start_forward(self) -> None:
-        """Note a forward pass of the model in grad mode."""
+        """Record a forward pass of the model in grad mode."""
         self._step.has_run_forward = True
 
     def start_step(self, *, is_accumulating: bool) -> None:
-        """Note a forward pass of DDP in grad mode, which all ranks run together."""
+        """Record a forward pass of DDP in grad mode, which all ranks run together."""
         self._step.is_accumulating = is_accumulating
         if not is_accumulating:
             self._step_count += 1
             if self._step_count == _DRIFT_CHECK_STEP:
-                warn_if_drifted(self._selection, self._companion)
+                warn_if_drifted(self._selection, self._control_exchange)
 
     # ---- backward --------------------------------------------------------------------------------
 
@@ -227,7 +231,7 @@ class Run:
         self._step.caller_finishes = True
 
     def _queue_finish(self) -> None:
-        """Ask autograd to finish this run at the end of the running pass, unless that is done."""
+        """Ask autograd to call :meth:`finish_backward` at the end of the running pass, once."""
         if self._step.caller_finishes:
             return
         running_pass = backward_pass_id()
@@ -259,72 +263,72 @@ class Run:
 
     def _finish_all_that_are_due(self) -> None:
         """Finish in a fixed order, since that in which gradients reach the models may differ."""
-        for reference in self._runs_with_copies:
-            run = reference()
-            if run is not None and run._step.is_due:
-                run.finish_backward(is_accumulating=run._step.is_accumulating)
+        for reference in self._hooks_with_replicas:
+            hooks = reference()
+            if hooks is not None and hooks._step.is_due:
+                hooks.finish_backward(is_accumulating=hooks._step.is_accumulating)
 
     def finish_backward(self, *, is_accumulating: bool) -> None:
-        """Do for the ranks that hold the same part what DDP does for the shared tensors."""
+        """Do for the ranks that hold the same shard what DDP does for the shared tensors."""
         self._step = _OptimizerStep()
-        if not self.has_copies or is_accumulating:
+        if not self.has_replicas or is_accumulating:
             return
-        copies = self.place.copies
-        gradients.average_gradients(self._exchange, copies, self._parameters, self._model_index)
+        replicas = self.placement.replicas
+        gradients.average_gradients(self._exchange, replicas, self._parameters, self._model_index)
         module = self._selection.module
         buffers = {name: module.get_buffer(name) for name in self._buffer_names}
-        gradients.copy_from_first(self._exchange, buffers, copies.axes)
+        gradients.broadcast_from_first(self._exchange, buffers, replicas.axes)
 
     @torch.no_grad()
     def total_norm(self, parameters: Sequence[Tensor], norm_type: float) -> Tensor:
         """Return the norm of the gradients of all ranks' ``parameters``, each counted once.
 
-        A part that 4 ranks hold would add its squared 2-norm 4 times, so each of them divides its
+        A shard that 4 ranks hold would add its squared 2-norm 4 times, so each of them divides its
         norm by ``4 ** (1 / 2)``. The shared parameters are equal on all ranks, and count only once.
         """
         shared = []
-        by_copies: defaultdict[int, list[Tensor]] = defaultdict(list)
+        by_num_replicas: defaultdict[int, list[Tensor]] = defaultdict(list)
         for parameter in parameters:
-            claim = _claims.get(parameter)
-            if claim is None:
+            registration = _registrations.get(parameter)
+            if registration is None:
                 shared.append(parameter)
             else:
-                by_copies[claim.copies].append(parameter)
+                by_num_replicas[registration.num_replicas].append(parameter)
         norm = partial(gradients.local_norm, norm_type=norm_type, device=self._exchange.device)
-        own_norms = [norm([])]  # This is 0, for a rank without local parameters.
-        for copies, local in by_copies.items():
-            divisor = copies ** (1 / norm_type)
-            own_norms.append(norm(local) / divisor)
-        own_norm = torch.linalg.vector_norm(torch.cat(own_norms), norm_type, keepdim=True)
-        norms_of_ranks = self._exchange.all_gather(own_norm, shapes="same")
+        local_norms = [norm([])]  # This is 0, for a rank without local parameters.
+        for num_replicas, local in by_num_replicas.items():
+            divisor = num_replicas ** (1 / norm_type)
+            local_norms.append(norm(local) / divisor)
+        rank_norm = torch.linalg.vector_norm(torch.cat(local_norms), norm_type, keepdim=True)
+        norms_of_ranks = self._exchange.all_gather(rank_norm, shapes="same")
         all_norms = torch.cat([norms_of_ranks, norm(shared)])
         total: Tensor = torch.linalg.vector_norm(all_norms, norm_type)
         return total
 
 
-def _release(parameter: Tensor) -> None:
-    claim = _claims.pop(parameter, None)
-    if claim is not None:
-        for handle in claim.handles:
+def _unhook(parameter: Tensor) -> None:
+    registration = _registrations.pop(parameter, None)
+    if registration is not None:
+        for handle in registration.handles:
             handle.remove()
 
 
 def _accumulate(
-    reference: weakref.ref[Run], divisor: int, gradient: Tensor | None
+    reference: weakref.ref[GradHooks], divisor: int, gradient: Tensor | None
 ) -> Tensor | None:
     """Scale a local parameter's gradient, just before it is added to ``grad``."""
-    run = reference()
-    if run is not None and run.has_copies:
-        run._queue_finish()
+    hooks = reference()
+    if hooks is not None and hooks.has_replicas:
+        hooks._queue_finish()
     if gradient is None or divisor == 1:
         return gradient
     return gradient / divisor
 
 
-def _reach_root(reference: weakref.ref[Run], gradient: Tensor | None) -> Tensor | None:
-    run = reference()
-    if run is not None and run._step.has_run_forward:
-        run._queue_finish()
+def _reach_root(reference: weakref.ref[GradHooks], gradient: Tensor | None) -> Tensor | None:
+    hooks = reference()
+    if hooks is not None and hooks._step.has_run_forward:
+        hooks._queue_finish()
     return gradient
 
 
@@ -334,18 +338,18 @@ def replace_ddp(module: nn.Module, exchange: Exchange) -> list[RemovableHandle]:
     Returns:
         Hooks that raise if one of these parameters is trained after all.
     """
-    gradients.copy_from_first(exchange, shared_tensors(module))
+    gradients.broadcast_from_first(exchange, shared_tensors(module))
     if exchange.size == 1:
         return []
     where = RankAndSize(exchange.rank, exchange.size)
     handles = []
     for name, parameter in shared_parameters(module).items():
-        refuse = partial(_refuse_gradient, where, name)
-        handles += gradients.before_accumulation([parameter], refuse)
+        reject = partial(_reject_gradient, where, name)
+        handles += gradients.before_accumulation([parameter], reject)
     return handles
 
 
-def _refuse_gradient(where: Ranked, name: str, _gradient: Tensor | None) -> None:
+def _reject_gradient(where: Ranked, name: str, _gradient: Tensor | None) -> None:
     raise rank_error(
         where,
         "backward",
@@ -358,10 +362,12 @@ def _refuse_gradient(where: Ranked, name: str, _gradient: Tensor | None) -> None
 # ---- what a program can tell about mistakes ------------------------------------------------------
 
 
-def start_replicas(selection: Selection, exchange: Exchange, *, init_sync: bool | None) -> None:
+def init_independent_replicas(
+    selection: Selection, exchange: Exchange, *, init_sync: bool | None
+) -> None:
     """Make new replicas equal if that was requested, or warn if they differ by accident."""
     if init_sync:
-        gradients.copy_from_first(exchange, selection.tensors())
+        gradients.broadcast_from_first(exchange, selection.tensors())
     if init_sync is not None:
         return
     # The seeds that people choose are small, and the one that torch draws has 64 bits.
@@ -370,7 +376,7 @@ def start_replicas(selection: Selection, exchange: Exchange, *, init_sync: bool 
     if [1] in seeded_by_rank:
         return
     checksums = list(tensor_checksums(dict(selection.module.named_parameters())).values())
-    are_equal = is_equal_everywhere(exchange, selection.operation, checksums)
+    are_equal = is_equal_across_ranks(exchange, selection.operation, checksums)
     if not are_equal and exchange.rank == 0:
         warnings.warn(
             "independent_replicas: the replicas start from different random weights, whose average"
@@ -400,9 +406,9 @@ def warn_if_drifted(selection: Selection, exchange: Exchange) -> None:
             f"rank_local: the shared parameters differ between ranks ({abbreviate(differing)}), and"
             " a checkpoint keeps those of rank 0. The usual cause is torch's clip_grad_norm_, which"
             " sees only one rank's parts; use gradient_clip_val=, clip_gradients() or"
-            " local_parts.clip_grad_norm_. In a plain loop, also wrap the model in DDP, and pass a"
-            " GradScaler to local_parts.sync_scaler. If the parameters are meant to differ, name"
-            " them in rank_local too",
+            " rank_local_parameters.clip_grad_norm_. In a plain loop, also wrap the model in DDP,"
+            " and pass a GradScaler to rank_local_parameters.sync_scaler. If the parameters are"
+            " meant to differ, name them in rank_local too",
             stacklevel=1,
         )
 

@@ -91,48 +91,48 @@ def _kind(gradient: Tensor | None) -> _GradientKind:
 
 @torch.no_grad()
 def average_gradients(
-    exchange: Exchange, copies: Group, parameters: Mapping[str, Tensor], model: int
+    exchange: Exchange, replicas: Group, parameters: Mapping[str, Tensor], model: int
 ) -> None:
     """Average ``grad`` over a group. A gradient that is ``None`` on all ranks stays ``None``.
 
     ``model`` tells the calls for different models apart.
     """
-    own_kinds = np.array([_kind(x.grad) for x in parameters.values()], dtype=np.int64)
+    local_kinds = np.array([_kind(x.grad) for x in parameters.values()], dtype=np.int64)
     call_key = CallKey("average_gradients", format_arguments(model=model))
-    kinds = all_reduce_max(exchange, copies, call_key, own_kinds)
+    kinds = all_reduce_max(exchange, replicas, call_key, local_kinds)
     gradients = {}
     for (name, parameter), kind in zip(parameters.items(), kinds, strict=True):
         if kind == _GradientKind.SPARSE:
-            parameter.grad = _average_sparse(exchange, copies, parameter)
+            parameter.grad = _average_sparse(exchange, replicas, parameter)
         elif kind == _GradientKind.DENSE:
-            own = parameter.grad
-            parameter.grad = torch.zeros_like(parameter) if own is None else own.to_dense()
+            grad = parameter.grad
+            parameter.grad = torch.zeros_like(parameter) if grad is None else grad.to_dense()
             gradients[name] = parameter.grad
     for bucket in _buckets(gradients):
         means = bucket
-        for axis in copies.axes:
+        for axis in replicas.axes:
             means = exchange.all_reduce(means, "mean", axis=axis)
         for name, gradient in bucket.items():
             gradient.copy_(means[name])
 
 
-def _average_sparse(exchange: Exchange, copies: Group, parameter: Tensor) -> Tensor:
+def _average_sparse(exchange: Exchange, replicas: Group, parameter: Tensor) -> Tensor:
     """Return the mean of gradients whose rows are sparse, as those of an embedding are."""
     if parameter.grad is None:
         rows = torch.empty(0, dtype=torch.int64, device=parameter.device)
         values = parameter.new_empty(0, *parameter.shape[1:])
     else:
-        own = parameter.grad.coalesce()
-        (rows,) = own.indices()
-        values = own.values()
-    for axis in copies.axes:
+        grad = parameter.grad.coalesce()
+        (rows,) = grad.indices()
+        values = grad.values()
+    for axis in replicas.axes:
         rows, values = exchange.all_gather((rows, values), axis=axis)
-    values /= len(copies.ranks)
+    values /= len(replicas.ranks)
     return torch.sparse_coo_tensor(rows[None], values, parameter.shape, check_invariants=False)
 
 
 @torch.no_grad()
-def copy_from_first(
+def broadcast_from_first(
     exchange: Exchange, tensors: Mapping[str, Tensor], axes: Sequence[int | None] = (None,)
 ) -> None:
     """Overwrite tensors with those of the first rank along ``axes``, by default of rank 0."""

@@ -1,4 +1,4 @@
-"""Marks the parts of a model that differ between ranks, which DDP would take for replicas."""
+"""Defines the public API for marking parameters as rank-local, so that DDP doesn't sync them."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from ..errors import ArgumentError, ContextError
 from ..exchange import Exchange
 from .checkpoint_file import read_file, write_file
 from .gradients import share_overflows
-from .save_load import read_own_checkpoint, write_checkpoint
+from .save_load import read_local_checkpoint, write_checkpoint
 from .selection import Selection
-from .state import PartsState
+from .state import RankLocalState
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -32,33 +32,33 @@ def rank_local(
     axis: str | None = None,
     dims: Mapping[str, int] | None = None,
 ) -> RankLocalParameters:
-    """Spread one model over the ranks: each rank holds its own version of the named parts.
+    """Spread one model over the ranks: each rank holds its own version of the named tensors.
 
     Use this for experts, class shards and pipeline stages, under DDP. A Trainer or Fabric needs
     ``strategy=RankLocalStrategy()``, which wraps, clips and saves this module:
 
-    - The named parts are neither copied from rank 0 nor averaged. They keep the values that each
-      rank gives them, so after ``seed_everything``, parts of the same shape start equal.
+    - The named tensors are neither copied from rank 0 nor averaged. They keep the values that each
+      rank gives them, so after ``seed_everything``, shards of the same shape start equal.
     - All parameters get the gradient of the **mean over ranks** of the losses, as under DDP. If
       the losses should add up, as for stages or tiles, return ``exchange.all_reduce(own_loss)``.
     - The data is not changed. Where ranks must see the same batch, as in tensor parallelism, pass
       ``sampler=collectives.distributed_sampler(...)`` to each ``DataLoader``. Where each
       has a dataset of its own, pass ``use_distributed_sampler=False`` to the Trainer.
-    - Gradients are clipped by the norm of the whole model. An fp16 overflow skips the step on all
+    - Gradients are clipped by the norm of the full model. An fp16 overflow skips the step on all
       ranks, so all of them must step their optimizers together.
-    - A checkpoint is one file, as if one process held the whole model. Rank 0 collects the parts in
+    - A checkpoint is one file, as if one process held the full model. Rank 0 collects the shards in
       host memory. The file loads on any number of ranks if each local tensor is in ``dims``, or has
-      a name that only one part has. Other local tensors are stored by part, and load only into the
-      same number of parts. No checkpoint can be written once a host is lost.
-    - After the job, the module still holds only one part, so ``exchange`` raises a
+      a name that only one shard has. Other local tensors are stored by shard, and load only into
+      the same number of shards. No checkpoint can be written once a host is lost.
+    - After the job, the module still holds only one shard, so ``exchange`` raises a
       ``ContextError`` when the module calls it. Load the checkpoint into a new model.
 
-    All ranks must call this. A model has one set of local parts, along one mesh axis. The gradients
-    of a part's copies along the other axes are averaged after the backward pass, without overlap.
-    Lightning's model summary counts only the parameters of rank 0.
+    All ranks must call this. A model has one set of rank-local tensors, along one mesh axis. The
+    gradients of a shard's replicas along the other axes are averaged after the backward pass,
+    without overlap. Lightning's model summary counts only the parameters of rank 0.
 
     Args:
-        module: The whole model. In a LightningModule, call this in ``__init__`` or, except with
+        module: The full model. In a LightningModule, call this in ``__init__`` or, except with
             ``ddp_spawn``, in ``setup``. Elsewhere, call it once the model is built, and before
             ``fabric.setup`` or ``DistributedDataParallel``.
         exchange: An Exchange over all ranks, with the adapter of the runtime.
@@ -66,23 +66,24 @@ def rank_local(
             may have different shapes, and may exist on only some ranks. Under a Trainer, they may
             be created later, in ``configure_model``. A tensor that is tied to a local tensor is
             local under all its names.
-        samples: Required. With ``"split"``, the parts divide one dataset, so their batches differ.
+        samples: Required. With ``"split"``, the ranks divide one dataset, so their batches differ.
             With ``"same"``, the ranks along ``axis`` get the same batches. With ``"own"``, they may
             get anything. This changes no loader, but the ranks compare their first training batch,
             or without a Trainer, the first arguments of DDP. A loop without DDP is not checked.
-        axis: The mesh axis along which the parts differ. Along the other axes, they are data
-            parallel. By default, every rank has a part of its own.
+        axis: The mesh axis along which the shards differ. Along the other axes, they are data
+            parallel. By default, every rank has its own shard.
         dims: The local tensors that are slices of one tensor, in the order of the ranks, each with
             the dimension along which it is split, as in ``{"head": 0}``. Its keys are patterns too.
 
     Returns:
-        The object with which a plain loop clips and saves. It is also ``module.local_parts``.
+        The object that a custom loop uses to clip and save. It's also available as
+        ``module.rank_local_parameters``.
 
     Raises:
         ArgumentError: No rank has a tensor under one of the names, ``exchange`` spans only some
-            ranks, or a local part has a ``SyncBatchNorm``, or is lazy or on the meta device.
+            ranks, or a rank-local module has a ``SyncBatchNorm``, or is lazy or on the meta device.
             Or ``samples`` is missing, or a value of ``dims`` is not one integer.
-        ContextError: DDP has already wrapped the module, the strategy is a stock one, or the
+        ContextError: DDP has already wrapped the module, the strategy is a built-in one, or the
             optimizer is ``LBFGS`` or ``ZeroRedundancyOptimizer``.
         ExchangeMismatch: The ranks differ in a tensor that is not named. It is also raised later,
             if a Trainer's first batch contradicts ``samples``. Other loops only warn.
@@ -91,10 +92,10 @@ def rank_local(
         >>> def program(adapter):
         ...     exchange = Exchange(Ring, adapter)
         ...     model = torch.nn.Linear(1, 1, bias=False)
-        ...     parts = rank_local(model, exchange, "weight", samples="split")
+        ...     local_params = rank_local(model, exchange, "weight", samples="split")
         ...     x = torch.tensor([[6.0], [8.0]])[exchange.rank]
         ...     model(x).sum().backward()  # The gradients of the mean loss are 3 and 4.
-        ...     return parts.clip_grad_norm_(model.parameters(), 1.0).item()
+        ...     return local_params.clip_grad_norm_(model.parameters(), 1.0).item()
         >>> simulate(2, program)
         [5.0, 5.0]
 
@@ -121,7 +122,7 @@ def rank_local(
             " read it with collectives.nn.local_shard instead of calling rank_local"
         ) from None
     selection = Selection(module, names, axis, independent=False, samples=samples, dims=dims)
-    return _mark(selection, exchange, init_sync=False)
+    return _mark_module(selection, exchange, init_sync=False)
 
 
 def independent_replicas(
@@ -152,11 +153,11 @@ def independent_replicas(
             False, but warns if the weights differ and torch has not been seeded.
 
     Returns:
-        The object with which a plain loop saves. It is also ``module.local_parts``.
+        The object with which a plain loop saves. It is also ``module.rank_local_parameters``.
 
     Raises:
         ArgumentError: ``exchange`` spans only some ranks, or the module has a ``SyncBatchNorm``.
-        ContextError: DDP has already wrapped the module, or the strategy is a stock one.
+        ContextError: DDP has already wrapped the module, or the strategy is a built-in one.
 
     Example:
         >>> def program(adapter):
@@ -169,10 +170,14 @@ def independent_replicas(
 
     Source: Douillard et al., "DiLoCo: Distributed Low-Communication Training", 2023.
     """
-    return _mark(Selection(module, ("*",), axis, independent=True), exchange, init_sync=init_sync)
+    return _mark_module(
+        Selection(module, ("*",), axis, independent=True), exchange, init_sync=init_sync
+    )
 
 
-def _mark(selection: Selection, exchange: object, *, init_sync: bool | None) -> RankLocalParameters:
+def _mark_module(
+    selection: Selection, exchange: object, *, init_sync: bool | None
+) -> RankLocalParameters:
     module: object = selection.module
     operation = selection.operation
     if not isinstance(module, nn.Module) or not isinstance(exchange, Exchange):
@@ -185,11 +190,11 @@ def _mark(selection: Selection, exchange: object, *, init_sync: bool | None) -> 
             f"{operation}: DDP has already overwritten the weights with those of rank 0; call"
             f" {operation} before fabric.setup or DistributedDataParallel"
         )
-    state = PartsState(selection, exchange, init_sync=init_sync)
-    state.install()
-    parts = RankLocalParameters(state)
-    vars(module)["local_parts"] = parts
-    return parts
+    local_state = RankLocalState(selection, exchange, init_sync=init_sync)
+    local_state.install()
+    local_params = RankLocalParameters(local_state)
+    vars(module)["rank_local_parameters"] = local_params
+    return local_params
 
 
 class RankLocalParameters:
@@ -198,19 +203,19 @@ class RankLocalParameters:
     ``RankLocalStrategy`` calls these methods by itself. A plain loop uses them in place of
     torch's, and wraps the model in DDP only if some trainable parameter is shared::
 
-        parts = rank_local(model, exchange, "expert", samples="split")
+        local_params = rank_local(model, exchange, "expert", samples="split")
         wrapped = DistributedDataParallel(model)
         ...
         exchange.join(loss).backward()
-        parts.clip_grad_norm_(model.parameters(), 1.0)
+        local_params.clip_grad_norm_(model.parameters(), 1.0)
         optimizer.step()
-        parts.save("last.ckpt", {"model": model, "optimizer": optimizer})
+        local_params.save("last.ckpt", {"model": model, "optimizer": optimizer})
 
     The object is copied and pickled with its module.
     """
 
-    def __init__(self, parts: PartsState) -> None:
-        self._parts = parts
+    def __init__(self, local_state: RankLocalState) -> None:
+        self._local_state = local_state
 
     def clip_grad_norm_(
         self,
@@ -220,9 +225,9 @@ class RankLocalParameters:
         *,
         error_if_nonfinite: bool = False,
     ) -> Tensor:
-        """Clip gradients in place by the norm of the whole model. All ranks must call this.
+        """Clip gradients in place by the norm of the full model. All ranks must call this.
 
-        torch's function of the same name would see only this rank's parts, and so scale the shared
+        torch's function of the same name would see only this rank's shard, and so scale the shared
         gradients differently on each rank. Independent replicas use their own norm.
 
         Args:
@@ -238,11 +243,11 @@ class RankLocalParameters:
             RuntimeError: The norm is not finite, and ``error_if_nonfinite`` is set.
         """
         parameters = [parameters] if isinstance(parameters, Tensor) else list(parameters)
-        if self._parts.independent:
+        if self._local_state.independent:
             return nn.utils.clip_grad_norm_(parameters, max_norm, norm_type, error_if_nonfinite)
-        norm = self._parts.run.total_norm(parameters, float(norm_type))
+        norm = self._local_state.grad_hooks.total_norm(parameters, float(norm_type))
         if error_if_nonfinite and not norm.isfinite():
-            where = at_rank(self._parts.exchange)
+            where = at_rank(self._local_state.exchange)
             raise RuntimeError(f"The total norm of the gradients is non-finite {where}")
         nn.utils.clip_grads_with_norm_(parameters, max_norm, norm)
         return norm
@@ -252,12 +257,12 @@ class RankLocalParameters:
 
         This replaces one method of ``scaler``. Call it once, on all ranks.
         """
-        share_overflows(scaler, self._parts.exchange)
+        share_overflows(scaler, self._local_state.exchange)
 
     def save(self, path: Path, state: Mapping[str, Any]) -> None:
-        """Save the ``state`` of the whole model in one file. All ranks must call this.
+        """Save the ``state`` of the full model in one file. All ranks must call this.
 
-        Rank 0 collects the parts in host memory, and writes the file. If the save is interrupted,
+        Rank 0 collects the shards in host memory, and writes the file. If the save is interrupted,
         the previous checkpoint under ``path`` remains usable. It may be called while an exception
         is handled, including the one that an exchange raises because another rank has failed.
 
@@ -271,12 +276,12 @@ class RankLocalParameters:
         checkpoint = {}
         for key, value in state.items():
             checkpoint[key] = value.state_dict() if hasattr(value, "state_dict") else value
-        write_checkpoint(self._parts, path, checkpoint, state, write_file)
+        write_checkpoint(self._local_state, path, checkpoint, state, write_file)
 
     def load(
         self, path: Path, state: Mapping[str, Any], *, weights_only: bool = True
     ) -> Checkpoint:
-        """Restore this rank's part of what :meth:`save` has written. All ranks must call this.
+        """Restore this rank's shard of what :meth:`save` has written. All ranks must call this.
 
         Args:
             path: The file, which all hosts must be able to read.
@@ -290,7 +295,7 @@ class RankLocalParameters:
             CheckpointError: The checkpoint cannot be divided among these ranks.
         """
         options = {"weights_only": weights_only}
-        checkpoint = read_own_checkpoint(self._parts, path, state, read_file, options)
+        checkpoint = read_local_checkpoint(self._local_state, path, state, read_file, options)
         for key, value in state.items():
             if hasattr(value, "load_state_dict"):
                 value.load_state_dict(checkpoint.pop(key))

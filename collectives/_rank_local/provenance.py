@@ -1,7 +1,7 @@
-"""Notes in a state dict which rank's part it holds, so that no other rank takes it for its own.
+"""Defines the metadata that records a state dict's shard, so that no other rank loads it.
 
-The note is in the metadata of the state dict, which ``torch.save`` keeps, and ``dict()`` drops.
-An exchange drops the note too (see ``flatten.py``), because it moves the weights on purpose.
+The record is in the state dict's metadata, which ``torch.save`` keeps, and ``dict()`` drops.
+An exchange also drops it (see ``flatten.py``), because it moves the weights on purpose.
 """
 
 from __future__ import annotations
@@ -11,14 +11,14 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-NOTE = "rank_local"
-SLICES = "slices"  # In its place, the state dict of a whole model has the sizes of the slices.
-Origin = tuple[int, int]  # For example, (1, 4) stands for the second of four experts.
+PROVENANCE_KEY = "rank_local"
+SLICE_SIZES_KEY = "slices"  # A full model's state dict records the sizes of the slices instead.
+ShardId = tuple[int, int]  # For example, (1, 4) stands for the second of four experts.
 
 
-def without_origin(metadata: Mapping[str, Mapping[str, Any]]) -> dict[str, dict[str, Any]]:
-    """Return the metadata of a state dict, which has a dict for each module, without the notes."""
+def without_provenance(metadata: Mapping[str, Mapping[str, Any]]) -> dict[str, dict[str, Any]]:
+    """Return the metadata of a state dict, which has a dict for each module, without provenance."""
     return {
-        module: {key: x for key, x in notes.items() if key != NOTE}
-        for module, notes in metadata.items()
+        module: {key: x for key, x in fields.items() if key != PROVENANCE_KEY}
+        for module, fields in metadata.items()
     }

@@ -1,4 +1,4 @@
-"""Converts between the ranks' entries of a checkpoint and those of the model in one process.
+"""Converts checkpoint entries between the ranks' shards and the full model.
 
 An *entry* is what a checkpoint holds under the name of one of the model's tensors: its value in a
 state dict, or its state in an optimizer. On two ranks, these are the four kinds::
@@ -7,7 +7,7 @@ state dict, or its state in an optimizer. On two ranks, these are the four kinds
     shared         trunk: a               trunk: a               trunk: a
     a slice        table: rows 0 to 2     table: rows 3 and 4    table: rows 0 to 4
     a global name  experts.0: b           experts.1: c           experts.0: b, experts.1: c
-    by part        head: d                head: e                head: d and e, by part
+    by shard       head: d                head: e                head: d and e, by shard
 
 The first three can be divided among any number of ranks. The last is the kind of local tensors that
 have equal names and no ``dims``, and of independent replicas.
@@ -34,7 +34,7 @@ from .._operations.host_values import CallKey, gather_json
 from .._utils.reporting import rank_error
 from .._utils.torch_internals import state_dict_metadata, with_metadata
 from ..errors import CheckpointError
-from .provenance import without_origin
+from .provenance import without_provenance
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -43,13 +43,13 @@ if TYPE_CHECKING:
 
     from ..errors import CollectivesError
     from ..exchange import Exchange
-    from .selection import Place, Selection
+    from .selection import Selection, ShardPlacement
 
 Location = tuple[Any, ...]  # The keys that lead from a checkpoint to one of its values.
 # The prefixes that turn keys into names: {"": "head."} for a submodule, {"ema.": ""} for a wrapper.
 Scope = dict[str, str]
-WHOLE_MODEL = {"": ""}
-ABSENT: Any = object()
+FULL_MODEL = {"": ""}
+MISSING: Any = object()
 PARAMS = (
     ""  # This stands for a name in the entry that lists the parameters of an optimizer's group.
 )
@@ -62,47 +62,47 @@ _WRAPPERS = re.compile(
 )  # DDP, AveragedModel and torch.compile add these.
 
 
-class Catalog:
-    """Knows which parts hold each tensor of a model. All ranks must construct it together.
+class Resharder:
+    """Merges and splits the entries of a model's checkpoint. All ranks must construct it together.
 
     Attributes:
-        place: The place of this rank.
-        holders: For each local name of any rank, the parts that have it, and the sizes of slices.
+        placement: This rank's shard and its replicas.
+        shard_sizes: For each local name on any rank, the shards that have it and their slice sizes.
 
     Raises:
         ArgumentError: The slices of a tensor cannot be concatenated.
     """
 
     def __init__(self, selection: Selection, exchange: Exchange) -> None:
-        self.place: Place = selection.find_place(exchange)
-        self.holders: dict[str, dict[int, int]] = {}
+        self.placement: ShardPlacement = selection.find_placement(exchange)
+        self.shard_sizes: dict[str, dict[int, int]] = {}
         self._selection = selection
         self._exchange = exchange
         self._dims: dict[str, int] = {}
 
-        self._own = selection.entries()
+        self._entries = selection.entries()
         local = {id(x) for x in selection.tensors().values()}
         dims = selection.find_dims()
         report: list[tuple[str, int | None, list[int]]] = []
-        for name, x in self._own.items():
+        for name, x in self._entries.items():
             if id(x) in dims:
                 report.append((name, dims[id(x)], list(x.shape)))
             elif id(x) in local or selection.includes(name):
                 report.append((name, None, []))
         kind = tuple[int, list[tuple[str, int | None, list[int]]]]
         reports = gather_json(
-            exchange, CallKey(selection.operation), (self.place.part, report), kind
+            exchange, CallKey(selection.operation), (self.placement.shard, report), kind
         )
 
         other_sizes: dict[str, list[int]] = {}
-        for part, rows in dict(reports).items():
-            for name, dim, shape in rows:
+        for shard, tensors in dict(reports).items():
+            for name, dim, shape in tensors:
                 size = 1
                 if dim is not None:
                     self._dims[name] = dim
                 if dim is not None and shape:
                     size = self._check_slice(name, dim, shape, other_sizes)
-                self.holders.setdefault(name, {})[part] = size
+                self.shard_sizes.setdefault(name, {})[shard] = size
 
     def _check_slice(
         self, name: str, dim: int, shape: list[int], other_sizes: dict[str, list[int]]
@@ -116,9 +116,9 @@ class Catalog:
         return shape[dim]
 
     def slice_sizes(self) -> dict[str, list[int]]:
-        """Return the size of each part's slice, for the tensors that have a slice in every part."""
-        sizes = {name: list(self.holders[name].values()) for name in self._dims}
-        return {name: x for name, x in sizes.items() if len(x) == self.place.parts > 1}
+        """Return the size of each shard's slice, for tensors that have a slice in every shard."""
+        sizes = {name: list(self.shard_sizes[name].values()) for name in self._dims}
+        return {name: x for name, x in sizes.items() if len(x) == self.placement.num_shards > 1}
 
     # ---- finding entries -------------------------------------------------------------------------
 
@@ -128,9 +128,9 @@ class Catalog:
         """Copy the containers of a tree, and replace each entry by ``function(at, name, value)``.
 
         Args:
-            function: It returns ``ABSENT`` to remove the entry.
-            tree: A part of a checkpoint.
-            at: The location of that part.
+            function: It returns ``MISSING`` to remove the entry.
+            tree: A subtree of a checkpoint.
+            at: The location of that subtree.
             scope: How its keys become the names of the model.
         """
         if type(tree) is list:
@@ -140,18 +140,18 @@ class Catalog:
         names = self._find_names(tree, at, scope)
         mapped = copy.copy(tree)
         if state_dict_metadata(tree):
-            mapped = with_metadata(tree, without_origin(state_dict_metadata(tree)))
+            mapped = with_metadata(tree, without_provenance(state_dict_metadata(tree)))
         for key, value in tree.items():
             if key in names:
                 mapped[key] = function((*at, key), names[key], value)
             else:
                 mapped[key] = self.map_entries(function, value, (*at, key), scope)
-            if mapped[key] is ABSENT:
+            if mapped[key] is MISSING:
                 del mapped[key]
         return mapped
 
     def _find_names(self, tree: dict[Any, Any], at: Location, scope: Scope) -> dict[Any, str]:
-        """Return the name of each entry of a dict, if it is a state dict or a part of one."""
+        """Return the name of each entry of a dict, if it is a state dict or a subset of one."""
         if at[-2:-1] == ("param_groups",):
             is_named = all(isinstance(name, str) for name in tree.get("params", [0]))
             return {"params": PARAMS} if is_named else {}
@@ -160,7 +160,7 @@ class Catalog:
             for text in (_WRAPPERS.sub("", str(key)), str(key)):
                 prefix = _WRAPPERS.sub("", old)
                 name = new + text.removeprefix(prefix)
-                if text.startswith(prefix) and (name in self._own or name in self.holders):
+                if text.startswith(prefix) and (name in self._entries or name in self.shard_sizes):
                     names[key] = name
         # An option may happen to have the name of a tensor.
         is_state = any(isinstance(tree[key], Tensor | dict) for key in names)
@@ -176,79 +176,81 @@ class Catalog:
         is_usual = isinstance(saved, dict) and saved.keys() >= {"state", "param_groups"}
         if not is_usual or len(saved["param_groups"]) != len(groups):
             return saved
-        names = {id(x): name for name, x in reversed(self._own.items())}
+        names = {id(x): name for name, x in reversed(self._entries.items())}
         others = [x for group in groups for x in group["params"] if id(x) not in names]
         names.update({id(x): f"#{index}" for index, x in enumerate(others)})
-        known = {*self._own, *names.values()}
+        known = {*self._entries, *names.values()}
 
         state = dict(saved["state"])
         named_groups = []
         for group, saved_group in zip(groups, saved["param_groups"], strict=True):
-            own = [names[id(x)] for x in group["params"]]
+            group_names = [names[id(x)] for x in group["params"]]
             # Numbers, and names that have changed, are matched by their positions.
             keys = dict.fromkeys(saved_group["params"])
             unknown = [key for key in keys if key not in known and not str(key).startswith("#")]
-            missing = [name for name in own if name not in keys]
+            missing = [name for name in group_names if name not in keys]
             if unknown and (len(unknown) != len(missing) or _UNORDERED in keys):
                 return saved
             for key, name in zip(unknown, missing, strict=False):
                 if key in state:
-                    state[name] = self._cut(name, state.pop(key))
+                    state[name] = self._take_slice(name, state.pop(key))
             options = {key: x for key, x in saved_group.items() if key != "param_names"}
-            named_groups.append({**options, "params": own})
+            named_groups.append({**options, "params": group_names})
         for name in known.difference(*[group["params"] for group in named_groups]):
             state.pop(name, None)  # Another rank has this parameter in this optimizer.
         return {**saved, "state": state, "param_groups": named_groups}
 
-    # ---- from the parts to the whole -------------------------------------------------------------
+    # ---- from the shards to the full model -------------------------------------------------------
 
-    def merge(self, name: str, by_part: Mapping[int, Any]) -> Any:
-        """Return the entry of the file. The tensors of parts other than 0 may still be unfilled."""
-        first, *_ = by_part.values()
+    def merge(self, name: str, by_shard: Mapping[int, Any]) -> Any:
+        """Return the file's entry. Tensors from shards other than 0 may still be unfilled."""
+        first, *_ = by_shard.values()
         if name == PARAMS:
-            return _merge_orders(list(by_part.values()))
-        if self.place.parts == 1:
+            return _merge_orders(list(by_shard.values()))
+        if self.placement.num_shards == 1:
             return first
         if not self._selection.independent:
-            holders = self.holders[name]
-            if name in self._dims and by_part.keys() >= {i for i, size in holders.items() if size}:
-                return self._join_slices(name, by_part)
-            if len(holders) == 1:
+            shard_sizes = self.shard_sizes[name]
+            if name in self._dims and by_shard.keys() >= {
+                i for i, size in shard_sizes.items() if size
+            }:
+                return self._join_slices(name, by_shard)
+            if len(shard_sizes) == 1:
                 return first
-        return self._store_by_part(by_part)
+        return self._store_by_shard(by_shard)
 
-    def _store_by_part(self, by_part: Mapping[int, Any]) -> dict[str, Any]:
-        return {"by_part": dict(by_part), "parts": self.place.parts}
+    def _store_by_shard(self, by_shard: Mapping[int, Any]) -> dict[str, Any]:
+        return {"by_shard": dict(by_shard), "num_shards": self.placement.num_shards}
 
-    def _join_slices(self, name: str, by_part: Mapping[int, Any]) -> Any:
+    def _join_slices(self, name: str, by_shard: Mapping[int, Any]) -> Any:
         """Concatenate tensors that have the sizes of the slices, and keep equal numbers once."""
-        values = list(by_part.values())
+        values = list(by_shard.values())
         first = values[0]
         if all(isinstance(x, dict) and x.keys() == first.keys() for x in values):
-            fields = {key: {part: x[key] for part, x in by_part.items()} for key in first}
+            fields = {key: {shard: x[key] for shard, x in by_shard.items()} for key in first}
             return {key: self._join_slices(name, field) for key, field in fields.items()}
         if all(_is_number(x) and x == first for x in values):
             return first
         dim = self._dims[name]
-        sizes = [self.holders[name][part] for part in by_part]
-        are_slices = all(_has_rows(x, dim, size) for x, size in zip(values, sizes, strict=True))
+        sizes = [self.shard_sizes[name][shard] for shard in by_shard]
+        are_slices = all(_has_size(x, dim, size) for x, size in zip(values, sizes, strict=True))
         if not are_slices or len({(x.dtype, x.narrow(dim, 0, 0).shape) for x in values}) > 1:
-            return self._store_by_part(by_part)
+            return self._store_by_shard(by_shard)
 
         shape = list(first.shape)
         shape[dim] = sum(sizes)
-        whole = torch.empty(shape, dtype=first.dtype, device="cpu")
-        for (part, x), rows in zip(by_part.items(), whole.split(sizes, dim), strict=True):
-            if part == 0:
-                rows.copy_(x)
+        full = torch.empty(shape, dtype=first.dtype, device="cpu")
+        for (shard, x), destination in zip(by_shard.items(), full.split(sizes, dim), strict=True):
+            if shard == 0:
+                destination.copy_(x)
             else:
-                x.set_(rows)  # The slice then arrives in its place, and takes no memory of its own.
-        return whole
+                x.set_(destination)  # Receive the slice in place, without extra memory.
+        return full
 
-    # ---- from the whole to a part ----------------------------------------------------------------
+    # ---- from the full model to a shard ----------------------------------------------------------
 
     def select(self, name: str, value: Any, *, is_strict: bool) -> Any:
-        """Return what this rank needs of an entry of the file, which may be ``ABSENT``.
+        """Return what this rank needs of an entry of the file, which may be ``MISSING``.
 
         Args:
             name: The name of the entry.
@@ -256,99 +258,99 @@ class Catalog:
             is_strict: Whether it is certain that the entry is meant for this model.
 
         Raises:
-            CheckpointError: The entry cannot be divided among the parts.
+            CheckpointError: The entry cannot be divided among the shards.
         """
         if name == PARAMS:
-            names = [key for key in value if key in self._own or key not in self.holders]
+            names = [key for key in value if key in self._entries or key not in self.shard_sizes]
             listed = set(names)
-            as_in_model = [key for key in self._own if key in listed]
+            as_in_model = [key for key in self._entries if key in listed]
             return as_in_model if names == [*as_in_model, _UNORDERED] else names
-        if is_by_part(value):
-            return self._take_part(name, value)
-        if name not in self._own:
-            return ABSENT
-        holders = self.holders.get(name, {})
-        if is_strict and len(holders) > 1 and not self._selection.independent:
+        if is_by_shard(value):
+            return self._select_shard(name, value)
+        if name not in self._entries:
+            return MISSING
+        shard_sizes = self.shard_sizes.get(name, {})
+        if is_strict and len(shard_sizes) > 1 and not self._selection.independent:
             if name not in self._dims:
                 raise self._error(
-                    f"the checkpoint has one {name}, but {len(holders)} parts of this model have"
-                    " a tensor of that name",
+                    f"the checkpoint has one {name}, but {len(shard_sizes)} parts of this model"
+                    " have a tensor of that name",
                     "give each part a name of its own, or pass dims= to rank_local if the parts are"
                     " slices. To start all parts from the same weights, use load_state_dict",
                 )
             dim = self._dims[name]
-            total = sum(holders.values())
-            if isinstance(value, Tensor) and value.dim() and not _has_rows(value, dim, total):
+            total = sum(shard_sizes.values())
+            if isinstance(value, Tensor) and value.dim() and not _has_size(value, dim, total):
                 raise self._error(
                     f"{name} has the shape {tuple(value.shape)} in the checkpoint, but the slices"
                     f" of this model add up to {total} in dim {dim}",
                     "build slices that together cover the saved tensor",
                 )
-        return self._cut(name, value)
+        return self._take_slice(name, value)
 
-    def _cut(self, name: str, value: Any) -> Any:
+    def _take_slice(self, name: str, value: Any) -> Any:
         """Undo :meth:`_join_slices`, also for other sizes than those that were joined."""
-        if is_by_part(value):
-            return self._take_part(name, value)
+        if is_by_shard(value):
+            return self._select_shard(name, value)
         if name not in self._dims:
             return value
         if isinstance(value, dict):
-            return {key: self._cut(name, x) for key, x in value.items()}
+            return {key: self._take_slice(name, x) for key, x in value.items()}
         dim = self._dims[name]
-        sizes = self.holders[name]
-        if not _has_rows(value, dim, sum(sizes.values())):
+        sizes = self.shard_sizes[name]
+        if not _has_size(value, dim, sum(sizes.values())):
             return value
         slices = dict(zip(sizes, value.split(list(sizes.values()), dim), strict=True))
-        return slices[self.place.part].clone()  # A view would keep the whole tensor alive.
+        return slices[self.placement.shard].clone()  # A view would keep the whole tensor alive.
 
-    def _take_part(self, name: str, value: dict[str, Any]) -> Any:
-        parts = self.place.parts
-        if self._selection.independent and parts == 1:
+    def _select_shard(self, name: str, value: dict[str, Any]) -> Any:
+        num_shards = self.placement.num_shards
+        if self._selection.independent and num_shards == 1:
             return first_replica(value)
-        if value["parts"] != parts:
-            problem = f"{describe_parts(name, value)}, but this run has {parts}"
-            raise self._error(problem, BY_PART_HINT)
-        if name not in self.holders:
+        if value["num_shards"] != num_shards:
+            problem = f"{describe_shards(name, value)}, but this run has {num_shards}"
+            raise self._error(problem, BY_SHARD_HINT)
+        if name not in self.shard_sizes:
             hint = "pass the same names to rank_local"
-            raise self._error(f"{describe_parts(name, value)}, but this model shares it", hint)
-        return value["by_part"].get(self.place.part, ABSENT)
+            raise self._error(f"{describe_shards(name, value)}, but this model shares it", hint)
+        return value["by_shard"].get(self.placement.shard, MISSING)
 
     def _error(self, problem: str, hint: str) -> CollectivesError:
         return rank_error(self._exchange, "load_checkpoint", problem, hint, kind=CheckpointError)
 
 
-BY_PART_HINT = (
+BY_SHARD_HINT = (
     "resume on as many ranks as saved this checkpoint, or take the parts from"
     " read_checkpoint(path). If the parts are slices, you can also get one whole model: pass"
     " dims= to rank_local, resume on the original number of ranks, and save again"
 )
 
 
-def is_by_part(value: object) -> TypeGuard[dict[str, Any]]:
-    """Return whether an entry of the file has a value for each part."""
-    return isinstance(value, dict) and value.keys() == {"by_part", "parts"}
+def is_by_shard(value: object) -> TypeGuard[dict[str, Any]]:
+    """Return whether an entry of the file has a value for each shard."""
+    return isinstance(value, dict) and value.keys() == {"by_shard", "num_shards"}
 
 
-def describe_parts(name: str, value: dict[str, Any]) -> str:
+def describe_shards(name: str, value: dict[str, Any]) -> str:
     """Return the beginning of an error message about such an entry."""
-    return f"the checkpoint has a different {name} for each of {value['parts']} parts"
+    return f"the checkpoint has a different {name} for each of {value['num_shards']} parts"
 
 
 def first_replica(value: dict[str, Any]) -> Any:
     """Return the value of the first independent replica, for a process that runs only one."""
     warnings.warn(
-        f"the checkpoint has {value['parts']} independent replicas, of which the first is loaded;"
-        " to choose one, load read_checkpoint(path)[rank]",
+        f"the checkpoint has {value['num_shards']} independent replicas, of which the first is"
+        " loaded; to choose one, load read_checkpoint(path)[rank]",
         stacklevel=1,
     )
-    return value["by_part"].get(0, ABSENT)
+    return value["by_shard"].get(0, MISSING)
 
 
 def _is_number(x: object) -> bool:
     return isinstance(x, int | float | None) or (isinstance(x, Tensor) and x.dim() == 0)
 
 
-def _has_rows(x: object, dim: int, size: int) -> bool:
+def _has_size(x: object, dim: int, size: int) -> bool:
     is_dense = isinstance(x, Tensor) and x.layout is torch.strided
     return is_dense and x.shape[dim : dim + 1] == (size,)  # type: ignore[attr-defined]
 
@@ -371,13 +373,13 @@ def _merge_orders(orders: list[list[str]]) -> list[str]:
 
     seen: dict[str, int] = {}
 
-    def place_in_tree(name: str) -> list[int]:
+    def tree_position(name: str) -> list[int]:
         pairs = zip(name.split("."), _paths(name), strict=True)
         return [int(word) if word.isdigit() else seen.setdefault(x, len(seen)) for word, x in pairs]
 
-    follows_modules = all(names == sorted(names, key=place_in_tree) for names in orders)
+    follows_modules = all(names == sorted(names, key=tree_position) for names in orders)
     if follows_modules:
-        merged.sort(key=place_in_tree)
+        merged.sort(key=tree_position)
     position = {name: index for index, name in enumerate(merged)}
     if any(names != sorted(names, key=position.__getitem__) for names in orders):
         return [*merged, _UNORDERED]

@@ -1,4 +1,4 @@
-"""The steps in which all ranks write or read the checkpoint of a marked module.
+"""Coordinates saving and loading the checkpoint of a model that uses ``rank_local``.
 
 ``RankLocalParameters`` and the adapters call these functions. ``checkpoint_file.py`` defines the
 file format.
@@ -14,23 +14,23 @@ from torch import nn
 from torch.optim import Optimizer
 
 from .._operations.host_values import CallKey, gather_integers
-from .._training.coordination import meet_despite_failure, run_on_all_ranks
+from .._training.coordination import run_on_all_ranks, sync_despite_failure
 from .._utils.reporting import rank_error
 from ..errors import CheckpointError
-from .checkpoint_file import agree_on_path, gather_whole, select_own
-from .resharding import WHOLE_MODEL, Catalog
-from .state import find_parts
+from .checkpoint_file import agree_on_path, gather_full_checkpoint, select_local_checkpoint
+from .resharding import FULL_MODEL, Resharder
+from .state import find_local_state
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
     from .checkpoint_file import Checkpoint, Path, Scopes
     from .resharding import Scope
-    from .state import PartsState
+    from .state import RankLocalState
 
 
 def write_checkpoint(
-    parts: PartsState,
+    local_state: RankLocalState,
     path: Path,
     checkpoint: Checkpoint,
     state: Mapping[str, Any],
@@ -41,7 +41,7 @@ def write_checkpoint(
     """Save the checkpoints of all ranks in one file.
 
     Args:
-        parts: The state of the marked module.
+        local_state: The state of the marked module.
         path: The file. Only the path that rank 0 passes is used.
         checkpoint: What this rank saves.
         state: Maps a key of the checkpoint to the module, optimizer or list of optimizers whose
@@ -49,17 +49,17 @@ def write_checkpoint(
         write: Writes the file.
         step: The number of optimizer steps that this rank has taken, if it is known.
     """
-    world = parts.companion
-    meet_despite_failure(world, "save_checkpoint")
-    catalog = Catalog(parts.selection, world)
-    parts.weights.check_origin(parts.weights.origin, catalog.place)
-    named = _name_parameters(parts, catalog, checkpoint, state)
-    whole = gather_whole(world, catalog, named, _find_scopes(parts, state))
-    finish = partial(write, whole, path)
+    world = local_state.control_exchange
+    sync_despite_failure(world, "save_checkpoint")
+    resharder = Resharder(local_state.selection, world)
+    local_state.weights.check_shard_id(local_state.weights.shard_id, resharder.placement)
+    named = _name_parameters(local_state, resharder, checkpoint, state)
+    full = gather_full_checkpoint(world, resharder, named, _find_scopes(local_state, state))
+    finish = partial(write, full, path)
     run_on_all_ranks(world, "save_checkpoint", finish if world.rank == 0 else dict, CheckpointError)
     steps = [other for (other,) in gather_integers(world, CallKey("save_checkpoint"), [step])]
     if len(set(steps)) == 1:
-        parts.warn_if_drifted()
+        local_state.warn_if_drifted()
     elif world.rank == 0:
         warnings.warn(
             f"save_checkpoint: the ranks were interrupted after {min(steps)} to {max(steps)}"
@@ -68,8 +68,8 @@ def write_checkpoint(
         )
 
 
-def read_own_checkpoint(
-    parts: PartsState,
+def read_local_checkpoint(
+    local_state: RankLocalState,
     path: Path,
     state: Mapping[str, Any],
     read: Callable[..., Checkpoint],
@@ -78,38 +78,40 @@ def read_own_checkpoint(
     """Return this rank's checkpoint from a file. If any rank cannot, all of them raise.
 
     Args:
-        parts: The state of the marked module.
+        local_state: The state of the marked module.
         path: The file.
         state: See :func:`write_checkpoint`.
         read: Reads the file.
         options: The keyword arguments of ``read``. ``weights_only`` also applies to the state that
             only this rank has saved.
     """
-    world = parts.companion
-    scopes = _find_scopes(parts, state)
+    world = local_state.control_exchange
+    scopes = _find_scopes(local_state, state)
     if any(scopes.values()):
-        parts.weights.is_new = False  # Even a submodule's checkpoint must survive init_sync.
+        local_state.weights.is_new = False  # Even a submodule's checkpoint must survive init_sync.
     path = agree_on_path(world, path)
-    catalog = Catalog(parts.selection, world)
+    resharder = Resharder(local_state.selection, world)
 
     def load() -> Checkpoint:
-        whole = read(path, **options)
-        own = select_own(world, catalog, whole, scopes, weights_only=options.get("weights_only"))
-        return _name_parameters(parts, catalog, own, state)
+        full = read(path, **options)
+        local = select_local_checkpoint(
+            world, resharder, full, scopes, weights_only=options.get("weights_only")
+        )
+        return _name_parameters(local_state, resharder, local, state)
 
     return run_on_all_ranks(world, "load_checkpoint", load, CheckpointError)
 
 
 def match_optimizers(
-    parts: PartsState, states: Sequence[Any], optimizers: Sequence[Optimizer]
+    local_state: RankLocalState, states: Sequence[Any], optimizers: Sequence[Optimizer]
 ) -> list[Any]:
     """Fit this rank's saved states to optimizers that did not yet exist when they were read."""
-    world = parts.companion
-    catalog = Catalog(parts.selection, world)
+    world = local_state.control_exchange
+    resharder = Resharder(local_state.selection, world)
 
     def match(saved: Any, optimizer: Optimizer) -> Any:
         if saved != {}:  # Lightning saves an empty dict for a rank without an optimizer.
-            return catalog.name_parameters(saved, optimizer)
+            return resharder.name_parameters(saved, optimizer)
         initial = optimizer.state_dict()
         if initial and any(group["params"] for group in optimizer.param_groups):
             raise rank_error(
@@ -129,40 +131,43 @@ def match_optimizers(
 
 
 def _name_parameters(
-    parts: PartsState, catalog: Catalog, checkpoint: Checkpoint, state: Mapping[str, Any]
+    local_state: RankLocalState,
+    resharder: Resharder,
+    checkpoint: Checkpoint,
+    state: Mapping[str, Any],
 ) -> Checkpoint:
     """Return a checkpoint whose optimizers have their state under the names of the parameters."""
     named = dict(checkpoint)
     for key in state.keys() & checkpoint.keys():
         owner = state[key]
         if isinstance(owner, Optimizer):
-            parts.check_optimizers([owner])
-            named[key] = catalog.name_parameters(named[key], owner)
+            local_state.check_optimizers([owner])
+            named[key] = resharder.name_parameters(named[key], owner)
         elif _has_optimizer(owner):
-            named[key] = list(map(catalog.name_parameters, named[key], owner))
+            named[key] = list(map(resharder.name_parameters, named[key], owner))
     return named
 
 
-def _find_scopes(parts: PartsState, state: Mapping[str, Any]) -> Scopes:
+def _find_scopes(local_state: RankLocalState, state: Mapping[str, Any]) -> Scopes:
     """Return the scope of each key of a checkpoint for which ``state`` tells what it holds."""
     scopes = {}
     for key, owner in state.items():
         if isinstance(owner, nn.Module):
-            scopes[key] = _find_scope(parts, owner)
+            scopes[key] = _find_scope(local_state, owner)
         elif owner is None:
             scopes[key] = {}
         elif _has_optimizer(owner):
-            scopes[key] = WHOLE_MODEL
+            scopes[key] = FULL_MODEL
     return scopes
 
 
-def _find_scope(parts: PartsState, owner: nn.Module) -> Scope:
+def _find_scope(local_state: RankLocalState, owner: nn.Module) -> Scope:
     """Find the marked module, its submodules and its copies inside ``owner``."""
-    prefixes = {inner: f"{name}." for name, inner in parts.module.named_modules() if name}
+    prefixes = {inner: f"{name}." for name, inner in local_state.module.named_modules() if name}
     scope: Scope = {}
     for path, inner in owner.named_modules():
-        other = find_parts(inner)
-        is_copy = other is not None and other.weights.lineage == parts.weights.lineage
+        other = find_local_state(inner)
+        is_copy = other is not None and other.weights.model_id == local_state.weights.model_id
         if (is_copy or inner in prefixes) and not path.startswith(tuple(scope)):
             scope[f"{path}." if path else ""] = prefixes.get(inner, "")
     return scope

@@ -1,4 +1,4 @@
-"""Which tensors of a model are rank-local, and whether the job is fit for that."""
+"""Finds a model's rank-local tensors, and checks that the job can support them."""
 
 from __future__ import annotations
 
@@ -31,21 +31,21 @@ if TYPE_CHECKING:
     from ..topology._group import Group
 
 
-class Place(NamedTuple):
-    """The place of one rank among the parts of a model.
+class ShardPlacement(NamedTuple):
+    """Describes which shard of a model a rank has, and which other ranks have the same one.
 
-    On ``Mesh((2, 3), axes=("data", "expert"))`` with ``axis="expert"``, rank 4 holds part 1 of 3,
-    and the copies of that part are on ranks 1 and 4.
+    On ``Mesh((2, 3), axes=("data", "expert"))`` with ``axis="expert"``, rank 4 holds shard 1 of 3,
+    and the replicas of that shard are on ranks 1 and 4.
 
     Args:
-        part: The index of the part that this rank holds.
-        parts: The number of different parts.
-        copies: The ranks that hold the same part.
+        shard: The index of the shard that this rank holds.
+        num_shards: The number of different shards.
+        replicas: The ranks that hold the same shard.
     """
 
-    part: int
-    parts: int
-    copies: Group
+    shard: int
+    num_shards: int
+    replicas: Group
 
 
 @dataclass(frozen=True)
@@ -53,11 +53,11 @@ class Selection:
     """The arguments of ``rank_local`` or ``independent_replicas``.
 
     Args:
-        module: The whole model.
+        module: The full model.
         names: Patterns for the local tensors, or for the submodules that hold them.
-        axis: The mesh axis along which the parts differ, or ``None`` if all ranks differ.
-        independent: Whether each part is a whole model with a loss of its own.
-        samples: Which samples the parts need: ``"split"``, ``"same"`` or ``"own"``.
+        axis: The mesh axis along which the shards differ, or ``None`` if all ranks differ.
+        independent: Whether each shard is a full model with a loss of its own.
+        samples: Which samples the ranks need: ``"split"``, ``"same"`` or ``"own"``.
         dims: Patterns for the local tensors that are slices, with the dimension of each.
     """
 
@@ -103,22 +103,22 @@ class Selection:
                     by_tensor[id(x)] = max(dim + x.dim(), 0) if dim < 0 else dim
         return by_tensor
 
-    def find_place(self, exchange: Exchange) -> Place:
-        """Return the place of this rank."""
+    def find_placement(self, exchange: Exchange) -> ShardPlacement:
+        """Return this rank's placement."""
         rank = exchange.rank
         topology = exchange.topology
         if self.axis is None:
             only_this_rank = group_along(topology, rank, [])
-            return Place(part=rank, parts=exchange.size, copies=only_this_rank)
+            return ShardPlacement(shard=rank, num_shards=exchange.size, replicas=only_this_rank)
 
         index = index_of_axis(topology, self.axis, self.operation)
         along_axis = group_along(topology, rank, [index])
         shape = along_axis.mesh.shape
         other_axes = [axis for axis in range(len(shape)) if axis != index]
-        return Place(
-            part=along_axis.position,
-            parts=len(along_axis.ranks),
-            copies=group_along(topology, rank, other_axes),
+        return ShardPlacement(
+            shard=along_axis.position,
+            num_shards=len(along_axis.ranks),
+            replicas=group_along(topology, rank, other_axes),
         )
 
     def hide_from_ddp(self) -> None:
@@ -130,12 +130,12 @@ class Selection:
             if inner is self.module:
                 continue
             prefix = f"{key}."
-            own = [name.removeprefix(prefix) for name in names if name.startswith(prefix)]
-            if own:
-                _ignore_in_ddp(inner, own)
+            inner_names = [name.removeprefix(prefix) for name in names if name.startswith(prefix)]
+            if inner_names:
+                _ignore_in_ddp(inner, inner_names)
 
-    def hide_later_buffers(self, ddp: DistributedDataParallel) -> None:
-        """Keep DDP from copying buffers that a part registers later, such as a pruning mask."""
+    def hide_future_buffers(self, ddp: DistributedDataParallel) -> None:
+        """Keep DDP from copying buffers that a shard registers later, such as a pruning mask."""
         ddp.parameters_to_ignore = _NamesAndPatterns(ddp.parameters_to_ignore, self.names)
 
     # ---- checks ----------------------------------------------------------------------------------
@@ -143,11 +143,11 @@ class Selection:
     def check_ranks(self, exchange: Exchange) -> None:
         """Raise unless all ranks of the job agree, and some rank has each name."""
         self._check_spans_job(exchange)
-        own_report = [self._names_with_tensors(), repr((self.axis, self.samples))]
+        local_report = [self._names_with_tensors(), repr((self.axis, self.samples))]
         kind = tuple[list[str], str]
         options = []
         missing = {*self.names, *self.dims}
-        for found, option in gather_json(exchange, CallKey(self.operation), own_report, kind):
+        for found, option in gather_json(exchange, CallKey(self.operation), local_report, kind):
             options.append(option)
             missing.difference_update(found)
         if len(set(options)) > 1:

@@ -1,4 +1,4 @@
-"""What a marked module keeps, and the hooks through which it follows that module."""
+"""Defines the state and the module hooks that ``rank_local`` attaches to a model."""
 
 from __future__ import annotations
 
@@ -13,16 +13,21 @@ from torch.nn.parallel import DistributedDataParallel
 
 from .._engine.endpoint import single_rank_hooks
 from .._operations.host_values import CallKey, gather_integers
-from .._training.coordination import companion, run_on_all_ranks
+from .._training.coordination import control_exchange, run_on_all_ranks
 from .._training.ddp import check_same_tensors, shared_tensors
 from .._utils.call_site import find_running_modules
 from .._utils.reporting import RankAndSize, rank_error
 from .._utils.torch_internals import active_ddp, assume_constant_result
 from ..errors import ArgumentError, CheckpointError, CollectivesError, ContextError
 from . import gradients
-from .grad_hooks import Run, start_replicas, warn_if_buffers_differ, warn_if_drifted
-from .resharding import Catalog
-from .state_dict_hooks import Weights, is_alone
+from .grad_hooks import (
+    GradHooks,
+    init_independent_replicas,
+    warn_if_buffers_differ,
+    warn_if_drifted,
+)
+from .resharding import Resharder
+from .state_dict_hooks import WeightsState, is_single_process
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -32,37 +37,39 @@ if TYPE_CHECKING:
     from ..exchange import Exchange
     from .selection import Selection
 
-_ATTRIBUTE = "_local_parts_state"
-_HISTORY = "_local_parts_history"  # The Exchange of a marked module has a _History of this name.
+_ATTRIBUTE = "_rank_local_state"
+_HISTORY = (
+    "_rank_local_history"  # The Exchange of a marked module has a _ExchangeHistory of this name.
+)
 # The state of each marked module, under a key that Dynamo can hold. Such a module may call any
 # Exchange, and also `functional`.
-_parts_by_key: weakref.WeakValueDictionary[str, PartsState] = weakref.WeakValueDictionary()
+_states_by_key: weakref.WeakValueDictionary[str, RankLocalState] = weakref.WeakValueDictionary()
 
 
-def find_parts(module: object) -> PartsState | None:
+def find_local_state(module: object) -> RankLocalState | None:
     """Return the state of a marked module, also through a DDP wrapper, or ``None``."""
     if isinstance(module, DistributedDataParallel):
         module = module.module
-    parts = getattr(module, _ATTRIBUTE, None)
-    return parts if isinstance(parts, PartsState) else None
+    local_state = getattr(module, _ATTRIBUTE, None)
+    return local_state if isinstance(local_state, RankLocalState) else None
 
 
-class PartsState:
+class RankLocalState:
     """The state that ``rank_local`` or ``independent_replicas`` gives a module.
 
     It is copied and pickled with the module. An adapter drives a run like this, on all ranks::
 
-        parts.prepare()  # The model is on its device, and DDP has not wrapped it yet.
-        parts.watch(DistributedDataParallel(parts.module))
-        parts.check_optimizers(optimizers)
+        local_state.prepare()  # The model is on its device, and DDP has not wrapped it yet.
+        local_state.watch_ddp(DistributedDataParallel(local_state.module))
+        local_state.check_optimizers(optimizers)
         for batch in loader:
-            parts.run.check_samples(batch)
+            local_state.grad_hooks.check_samples(batch)
             loss = ...
-            parts.run.start_backward()
+            local_state.grad_hooks.start_backward()
             loss.backward()
-            parts.run.finish_backward(is_accumulating=False)
-        parts.warn_if_drifted()
-        parts.end_run()
+            local_state.grad_hooks.finish_backward(is_accumulating=False)
+        local_state.warn_if_drifted()
+        local_state.end_run()
 
     A plain loop makes none of these calls after the first, so hooks take their place in each step.
 
@@ -79,21 +86,25 @@ class PartsState:
         self.independent: bool = selection.independent
         self.operation: str = selection.operation
         self.exchange = exchange
-        self.companion: Exchange = companion(exchange)
-        self.weights: Weights = Weights(selection, self.companion)
+        self.control_exchange: Exchange = control_exchange(exchange)
+        self.weights: WeightsState = WeightsState(selection, self.control_exchange)
         self._init_sync = init_sync
-        self._run: Run | None = None
+        self._grad_hooks: GradHooks | None = None
         self._has_lost_hooks = False
         self._register()
 
     def _register(self) -> None:
         self._key = str(id(self))  # Dynamo would make an integer symbolic.
-        _parts_by_key[self._key] = self
+        _states_by_key[self._key] = self
 
     def __getstate__(self) -> dict[str, Any]:
-        """Exclude the run, because the copy of a parameter has no hooks."""
-        had_hooks = self._run is not None and self._run.has_hooks
-        return {**self.__dict__, "_run": None, "_has_lost_hooks": had_hooks or self._has_lost_hooks}
+        """Exclude the gradient hooks, because a copied parameter doesn't keep its hooks."""
+        had_hooks = self._grad_hooks is not None and self._grad_hooks.has_hooks
+        return {
+            **self.__dict__,
+            "_grad_hooks": None,
+            "_has_lost_hooks": had_hooks or self._has_lost_hooks,
+        }
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         self.__dict__.update(state)
@@ -104,29 +115,29 @@ class PartsState:
     def install(self) -> None:
         """Mark the module, and let the adapter start a run, now or later."""
         module = self.module
-        earlier = find_parts(module)
+        earlier = find_local_state(module)
         if earlier is not None:
             self._take_over_from(earlier)  # Lightning calls setup() once per stage.
         self.exchange._adapter.adopt(self)
         vars(module)[_ATTRIBUTE] = self
-        vars(self.exchange).setdefault(_HISTORY, _History())
+        vars(self.exchange).setdefault(_HISTORY, _ExchangeHistory())
         if earlier is None:
-            # These hooks are plain functions, so that in a copied module they find the copy's mark.
+            # These hooks are plain functions, so in a copied module they find the copy's state.
             module.register_forward_pre_hook(_before_forward, with_kwargs=True)
             module.register_forward_hook(_after_forward)
             module.register_state_dict_post_hook(_after_state_dict)
             module.register_load_state_dict_pre_hook(_before_load_state_dict)
 
-    def _take_over_from(self, earlier: PartsState) -> None:
-        """Replace an equal mark of the same module."""
+    def _take_over_from(self, earlier: RankLocalState) -> None:
+        """Replace the state from an earlier, identical call on the same module."""
         previous = earlier.selection
         if previous != self.selection:
             raise ArgumentError(
                 f"{self.operation}: the model is already marked, with {previous.names} and"
                 f" axis={previous.axis!r}, samples={previous.samples!r}; pass all names in one call"
             )
-        self.weights = replace(earlier.weights, exchange=self.companion, is_returning=False)
-        # The earlier mark's Exchange may still ask that mark what the module holds.
+        self.weights = replace(earlier.weights, exchange=self.control_exchange, is_returning=False)
+        # The earlier state's Exchange may still query that state for the module's shard.
         earlier.weights = self.weights
         earlier.end_run()
 
@@ -135,14 +146,14 @@ class PartsState:
     @property
     def is_prepared(self) -> bool:
         """Whether a run has been started, and has not ended."""
-        return self._run is not None
+        return self._grad_hooks is not None
 
     @property
-    def run(self) -> Run:
-        """The current run. This raises if none has been started."""
-        if self._run is None:
+    def grad_hooks(self) -> GradHooks:
+        """The current run's gradient hooks. This raises if no run has started."""
+        if self._grad_hooks is None:
             raise self._not_set_up()
-        return self._run
+        return self._grad_hooks
 
     def _not_set_up(self) -> ContextError:
         return ContextError(
@@ -158,47 +169,49 @@ class PartsState:
         """
         self.end_run()
         selection = self.selection
-        world = self.companion
+        world = self.control_exchange
         selection.check_ranks(world)
-        place = selection.find_place(world)
+        placement = selection.find_placement(world)
         check_modules = partial(selection.check_modules, world)
         run_on_all_ranks(world, self.operation, check_modules, kind=ContextError)
-        take_part = partial(self.weights.take_part, Catalog(selection, world))
-        run_on_all_ranks(world, self.operation, take_part, kind=CheckpointError)
+        load_local_shard = partial(self.weights.load_local_shard, Resharder(selection, world))
+        run_on_all_ranks(world, self.operation, load_local_shard, kind=CheckpointError)
         selection.hide_from_ddp()
         check_same_tensors(shared_tensors(self.module), world)
-        gradients.copy_from_first(world, selection.tensors(), place.copies.axes)
+        gradients.broadcast_from_first(world, selection.tensors(), placement.replicas.axes)
         new_by_rank = gather_integers(world, CallKey(self.operation), [self.weights.is_new])
         if all(is_new for (is_new,) in new_by_rank):
             warn_if_buffers_differ(selection, world)
             if self.independent:
-                start_replicas(selection, world, init_sync=self._init_sync)
-        self.weights.set_origin((place.part, place.parts) if place.parts > 1 else None)
-        self._run = Run(selection, place, self.exchange, world)
+                init_independent_replicas(selection, world, init_sync=self._init_sync)
+        self.weights.set_shard_id(
+            (placement.shard, placement.num_shards) if placement.num_shards > 1 else None
+        )
+        self._grad_hooks = GradHooks(selection, placement, self.exchange, world)
         if is_final:
             self.weights.is_new = False
         self._has_lost_hooks = False
 
     def end_run(self) -> None:
-        """Remove the hooks of the parameters, which may go on to serve another model."""
-        if self._run is not None:
-            self._run.close()
-        self._run = None
+        """Remove the hooks of the parameters, which another model may reuse."""
+        if self._grad_hooks is not None:
+            self._grad_hooks.close()
+        self._grad_hooks = None
 
     # ---- checks ----------------------------------------------------------------------------------
 
-    def watch(self, ddp: DistributedDataParallel) -> None:
+    def watch_ddp(self, ddp: DistributedDataParallel) -> None:
         """Check the DDP wrapper and follow its steps, without waiting for its first forward."""
-        self.run.watch(ddp, _before_ddp_forward)
+        self.grad_hooks.watch_ddp(ddp, _before_ddp_forward)
 
     def check_optimizers(self, optimizers: Iterable[object]) -> None:
         """Raise for an optimizer that needs the same parameters on all ranks."""
         for optimizer in optimizers:
             is_sharded = hasattr(optimizer, "consolidate_state_dict")
             is_global = isinstance(optimizer, torch.optim.LBFGS) and not self.independent
-            if (is_sharded or is_global) and self.companion.size > 1:
+            if (is_sharded or is_global) and self.control_exchange.size > 1:
                 raise rank_error(
-                    self.companion,
+                    self.control_exchange,
                     self.operation,
                     f"{type(optimizer).__name__} needs the same parameters on all ranks",
                     "use an optimizer that updates each parameter by itself, such as Adam",
@@ -207,32 +220,36 @@ class PartsState:
 
     def warn_if_drifted(self) -> None:
         """Warn if the shared parameters differ between ranks. All ranks must call this."""
-        warn_if_drifted(self.selection, self.companion)
+        warn_if_drifted(self.selection, self.control_exchange)
 
-    def check_is_whole(self, operation: str, *, is_own_exchange: bool) -> None:
-        """Raise if the module holds one part, and calls an operation of its Exchange on one rank.
+    def check_is_full_model(self, operation: str, *, is_own_exchange: bool) -> None:
+        """Raise if the module holds one shard, and calls an operation of its Exchange on one rank.
 
-        The Exchange may also serve another model, such as the one that has loaded the checkpoint.
-        So only the modules that are running tell whose operation it is. An operation of another
-        Exchange only warns, because it may have nothing to do with the parts.
+        The Exchange may also be used by another model, such as the one that has loaded the
+        checkpoint. So only the modules that are running tell whose operation it is. An operation of
+        another Exchange only warns, because it may have nothing to do with the shards.
         """
         if not is_own_exchange:
-            was_part = self.weights.part_shapes is not None
-            is_caller = was_part and is_alone() and self.module in find_running_modules()
-            if is_caller and self.weights.is_part:
-                warnings.warn(str(_part_is_alone(operation)), stacklevel=1)
-        elif self.weights.is_part:
+            was_shard = self.weights.shard_shapes is not None
+            is_caller = was_shard and is_single_process() and self.module in find_running_modules()
+            if is_caller and self.weights.is_shard:
+                warnings.warn(str(_missing_shards_error(operation)), stacklevel=1)
+        elif self.weights.is_shard:
             local = set(self.selection.tensors().values())
             running = find_running_modules()
             if any(x is self.module or not local.isdisjoint(x.parameters()) for x in running):
-                raise _part_is_alone(operation)
+                raise _missing_shards_error(operation)
             if not running:
-                warnings.warn(str(_part_is_alone(operation)), stacklevel=1)
+                warnings.warn(str(_missing_shards_error(operation)), stacklevel=1)
 
-    def refuse_same_loss(self) -> None:
-        """Raise while this model trains parts that expect the sum of the ranks' equal losses."""
-        # Parts that see different samples share no loss, so the call is along another axis.
-        if self._run is None or self.selection.samples != "same" or self._run.place.parts == 1:
+    def reject_same_loss(self) -> None:
+        """Raise while this model trains shards that expect the sum of the ranks' equal losses."""
+        # Shards that see different samples share no loss, so the call is along another axis.
+        if (
+            self._grad_hooks is None
+            or self.selection.samples != "same"
+            or self._grad_hooks.placement.num_shards == 1
+        ):
             return
         communicator = self.exchange._endpoint.bound
         if communicator is not None and communicator.connection.usable():
@@ -240,17 +257,17 @@ class PartsState:
                 self.exchange,
                 self.operation,
                 "with same_loss=True, the gradients of the parts would be"
-                f" {self._run.place.parts} times too small",
+                f" {self._grad_hooks.placement.num_shards} times too small",
                 "remove same_loss=True and sum_gradient, and slice instead of calling split",
             )
 
     def check_forward(self) -> None:
-        """Raise if the running forward pass would give the parts wrong gradients."""
+        """Raise if the running forward pass would give the shards wrong gradients."""
         ddp = active_ddp()
-        if self._run is not None:
-            self._run.check_model()
+        if self._grad_hooks is not None:
+            self._grad_hooks.check_model()
             if ddp is not None:
-                self.watch(ddp)
+                self.watch_ddp(ddp)
             return
         is_wrapped = False
         if ddp is not None:
@@ -262,7 +279,7 @@ class PartsState:
                 raise self._not_set_up()
 
 
-def _part_is_alone(operation: str) -> CollectivesError:
+def _missing_shards_error(operation: str) -> CollectivesError:
     return rank_error(
         RankAndSize(0, 1),
         operation,
@@ -277,31 +294,35 @@ def _part_is_alone(operation: str) -> CollectivesError:
 # ---- checks of operations ------------------------------------------------------------------------
 
 
-def _list_parts() -> list[PartsState]:
+def _list_states() -> list[RankLocalState]:
     """Return the states of all marked modules, to which another thread may be adding."""
-    return [parts for reference in _parts_by_key.valuerefs() if (parts := reference()) is not None]
+    return [
+        local_state
+        for reference in _states_by_key.valuerefs()
+        if (local_state := reference()) is not None
+    ]
 
 
 @dataclass
-class _History:
-    """Tells a copy of an Exchange whether the original has served one rank's part of a model."""
+class _ExchangeHistory:
+    """Tells a copy of an Exchange whether the original was used by one rank's shard of a model."""
 
-    has_served_a_part: bool = False
+    was_used_by_shard: bool = False
 
     def __reduce__(self) -> tuple[object, ...]:
-        served = [x for x in _list_parts() if getattr(x.exchange, _HISTORY, None) is self]
-        return _History, (self.has_served_a_part or any(x.weights.is_part for x in served),)
+        users = [x for x in _list_states() if getattr(x.exchange, _HISTORY, None) is self]
+        return _ExchangeHistory, (self.was_used_by_shard or any(x.weights.is_shard for x in users),)
 
 
-def _check_models_are_whole(exchange: object, operation: str) -> None:
-    """Before an operation on one rank, raise if its caller is only a part of a model."""
-    has_parts = False
-    for parts in _list_parts():
-        is_own_exchange = parts.exchange is exchange
-        has_parts |= is_own_exchange
-        parts.check_is_whole(operation, is_own_exchange=is_own_exchange)
+def _check_full_models(exchange: object, operation: str) -> None:
+    """Before an operation on one rank, raise if its caller is only a shard of a model."""
+    has_local_state = False
+    for local_state in _list_states():
+        is_own_exchange = local_state.exchange is exchange
+        has_local_state |= is_own_exchange
+        local_state.check_is_full_model(operation, is_own_exchange=is_own_exchange)
     history = getattr(exchange, _HISTORY, None)
-    if history is not None and history.has_served_a_part and not has_parts:
+    if history is not None and history.was_used_by_shard and not has_local_state:
         warnings.warn(  # Only a submodule has been copied.
             f"{operation}: this Exchange was copied from a model that held only one rank's part,"
             " and now runs on one rank. If its module holds such a part, the result is wrong; save"
@@ -310,68 +331,68 @@ def _check_models_are_whole(exchange: object, operation: str) -> None:
         )
 
 
-single_rank_hooks.append(_check_models_are_whole)
+single_rank_hooks.append(_check_full_models)
 
 
 def check_same_loss(x: torch.Tensor) -> None:
-    """Raise if a call with ``x`` and ``same_loss=True`` would give any parts wrong gradients."""
+    """Raise if a call with ``x`` and ``same_loss=True`` would give any shards wrong gradients."""
     if torch.is_grad_enabled() and x.requires_grad:
-        _refuse_same_loss()
+        _reject_same_loss()
 
 
 @assume_constant_result
-def _refuse_same_loss() -> None:
-    for parts in _list_parts():
-        parts.refuse_same_loss()
+def _reject_same_loss() -> None:
+    for local_state in _list_states():
+        local_state.reject_same_loss()
 
 
 # ---- hooks of the module -------------------------------------------------------------------------
 
 
 def _before_forward(module: nn.Module, *arguments: object) -> None:
-    parts: PartsState = getattr(module, _ATTRIBUTE)
+    local_state: RankLocalState = getattr(module, _ATTRIBUTE)
     if not torch.is_grad_enabled():
         return
     if torch.compiler.is_dynamo_compiling():
-        _check_while_compiling(parts._key)
+        _check_while_compiling(local_state._key)
         return
-    parts.check_forward()
-    if parts._run is not None:
-        parts._run.start_forward()
-        if find_parts(active_ddp()) is parts:
+    local_state.check_forward()
+    if local_state._grad_hooks is not None:
+        local_state._grad_hooks.start_forward()
+        if find_local_state(active_ddp()) is local_state:
             # In a plain loop, DDP's hook misses the first pass.
-            parts._run.check_samples(arguments, is_guess=True)
+            local_state._grad_hooks.check_samples(arguments, is_guess=True)
 
 
 @assume_constant_result
 def _check_while_compiling(key: str) -> None:
     """Run the check at trace time instead of tracing it."""
-    _parts_by_key[key].check_forward()
+    _states_by_key[key].check_forward()
 
 
 def _after_forward(module: nn.Module, *_: object) -> None:
-    """Warn if a part has run alone. That is no error, as it may have used only shared layers."""
+    """Warn if a shard has run alone. That is no error, as it may have used only shared layers."""
     if torch.compiler.is_dynamo_compiling():  # Each instance would need a graph of its own.
         return
-    parts: PartsState = getattr(module, _ATTRIBUTE)
-    if is_alone() and parts.weights.is_part:
-        warnings.warn(str(_part_is_alone("forward")), stacklevel=1)
+    local_state: RankLocalState = getattr(module, _ATTRIBUTE)
+    if is_single_process() and local_state.weights.is_shard:
+        warnings.warn(str(_missing_shards_error("forward")), stacklevel=1)
 
 
 def _before_ddp_forward(ddp: DistributedDataParallel, *arguments: object) -> None:
     if torch.compiler.is_dynamo_compiling() or not torch.is_grad_enabled():
         return
-    parts = find_parts(ddp)
-    if parts is not None and parts._run is not None:
-        parts._run.check_samples(arguments, is_guess=True)
-        parts._run.start_step(is_accumulating=not ddp.require_backward_grad_sync)
+    local_state = find_local_state(ddp)
+    if local_state is not None and local_state._grad_hooks is not None:
+        local_state._grad_hooks.check_samples(arguments, is_guess=True)
+        local_state._grad_hooks.start_step(is_accumulating=not ddp.require_backward_grad_sync)
 
 
 def _after_state_dict(
     module: nn.Module, state_dict: dict[str, Any], prefix: str, metadata: dict[str, Any]
 ) -> None:
-    parts: PartsState = getattr(module, _ATTRIBUTE)
-    parts.weights.after_state_dict(state_dict, prefix, metadata)
+    local_state: RankLocalState = getattr(module, _ATTRIBUTE)
+    local_state.weights.after_state_dict(state_dict, prefix, metadata)
 
 
 def _before_load_state_dict(
@@ -381,8 +402,10 @@ def _before_load_state_dict(
     metadata: Mapping[str, Any],
     *_: object,
 ) -> None:
-    parts: PartsState = getattr(module, _ATTRIBUTE)
-    own = parts.weights.before_load(dict(state_dict), prefix, metadata, parts._run)
+    local_state: RankLocalState = getattr(module, _ATTRIBUTE)
+    local = local_state.weights.before_load(
+        dict(state_dict), prefix, metadata, local_state._grad_hooks
+    )
     # torch ignores the result of this hook, and loads the dict that it has passed.
     state_dict.clear()
-    state_dict.update(own)
+    state_dict.update(local)

@@ -1,12 +1,9 @@
-"""What a training loop needs besides exchanges. The adapters drive it, and it knows no framework.
+"""Provides the framework-independent training loop support that the adapters build on.
 
 ``job``             creates and destroys the default process group
-``tracker``         joins the loss, and ends a step
-``report``          measures the traffic
-``agreement``       lets the ranks compare their progress between steps
-``ddp``             completes DDP's all-reduce on a rank without gradients
-``initial_values``  finds the differing weights that DDP would overwrite
-``overrides``       replaces a method of a framework's object
-``data/``           samplers, uneven batches and evaluation
-``parts/``          ranks that have different parameters. No other module here imports this package
+``tracker``         joins the loss, ends each step and reports exceptions to the other ranks
+``traffic_report``  measures exchange traffic and finds the straggler
+``coordination``    compares small values across ranks between steps
+``ddp``             finds the tensors that DDP syncs, and checks that every rank has the same ones
+``initial_values``  detects per-rank weights and buffers that DDP would overwrite
 """

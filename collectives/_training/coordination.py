@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-class _WithoutSteps(Adapter):
+class _ContextOnlyAdapter(Adapter):
     """Has the context of another adapter, and the defaults of all other hooks."""
 
     def __init__(self, adapter: Adapter) -> None:
@@ -40,15 +40,15 @@ class _WithoutSteps(Adapter):
         return self._adapter.context()
 
 
-def companion(exchange: Exchange) -> Exchange:
+def control_exchange(exchange: Exchange) -> Exchange:
     """Return an Exchange over the same ranks, for the library's own calls between steps.
 
     It compares no step numbers, adds nothing to the statistics, and outlives ``close()``. Between
     steps, a rank may write a checkpoint, so it has the timeout of the process group.
     """
     settings = exchange._endpoint.settings
-    adapter = _WithoutSteps(exchange._adapter)
-    return Exchange(settings.topology, adapter, name="checks of the parts", verify=settings.verify)
+    adapter = _ContextOnlyAdapter(exchange._adapter)
+    return Exchange(settings.topology, adapter, name="checks of rank_local", verify=settings.verify)
 
 
 def world_exchange(device: torch.device) -> Exchange:
@@ -59,7 +59,7 @@ def world_exchange(device: torch.device) -> Exchange:
     return Exchange(Ring, GroupAdapter(default_group, device), name="checks of the adapter")
 
 
-def is_equal_everywhere(exchange: Exchange, operation: str, value: object) -> bool:
+def is_equal_across_ranks(exchange: Exchange, operation: str, value: object) -> bool:
     """Return whether all ranks pass the same JSON value. Only a checksum travels."""
     checksum = zlib.crc32(json.dumps(value).encode())
     return all(
@@ -67,15 +67,16 @@ def is_equal_everywhere(exchange: Exchange, operation: str, value: object) -> bo
     )
 
 
-def missing_somewhere(
+def find_mismatched_items(
     exchange: Exchange, operation: str, items: Mapping[str, str]
 ) -> list[tuple[str, str]]:
     """Return the pairs of a name and a text that some ranks pass and others do not."""
     pairs = sorted(items.items())
-    if is_equal_everywhere(exchange, operation, pairs):
+    if is_equal_across_ranks(exchange, operation, pairs):
         return []
     by_rank = [
-        set(own) for own in gather_json(exchange, CallKey(operation), pairs, list[tuple[str, str]])
+        set(rank_pairs)
+        for rank_pairs in gather_json(exchange, CallKey(operation), pairs, list[tuple[str, str]])
     ]
     return sorted(set.union(*by_rank) - set.intersection(*by_rank))
 
@@ -99,7 +100,7 @@ def run_on_all_ranks(
     return result
 
 
-def meet_despite_failure(exchange: Exchange, operation: str) -> None:
+def sync_despite_failure(exchange: Exchange, operation: str) -> None:
     """Wait for all ranks, even if an exception has brought some of them here.
 
     The others may be waiting in an exchange, which then fails. Once they have handled that error
@@ -128,6 +129,6 @@ def meet_despite_failure(exchange: Exchange, operation: str) -> None:
     gather_integers(exchange, CallKey(operation))
 
 
-def counters(group: ProcessGroup) -> Store:
-    """Return a store in which ranks can count each other without waiting for absent ranks."""
+def counter_store(group: ProcessGroup) -> Store:
+    """Return a store in which ranks can count each other without waiting for missing ranks."""
     return group_store(group, "counters")

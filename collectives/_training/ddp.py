@@ -9,7 +9,7 @@ from torch import Tensor, nn
 from .._utils.reporting import abbreviate, rank_error
 from .._utils.torch_internals import ignored_by_ddp
 from ..errors import ExchangeMismatch
-from .coordination import missing_somewhere
+from .coordination import find_mismatched_items
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -36,8 +36,8 @@ def shared_parameters(module: nn.Module) -> dict[str, Tensor]:
 def needs_ddp(module: nn.Module) -> bool:
     """Return whether a module has a trainable parameter that DDP does not ignore.
 
-    Otherwise, ``DistributedDataParallel`` refuses the module. It ignores rank-local parts once they
-    have been prepared.
+    Otherwise, ``DistributedDataParallel`` rejects the module. It ignores rank-local tensors once
+    they have been prepared.
     """
     return any(x.requires_grad for x in shared_parameters(module).values())
 
@@ -50,7 +50,7 @@ def check_same_tensors(tensors: Mapping[str, Tensor], exchange: Exchange) -> Non
     shapes = {}
     for name, x in tensors.items():
         shapes[name] = "" if nn.parameter.is_lazy(x) else f" of shape {tuple(x.shape)}"
-    missing = missing_somewhere(exchange, "compare_models", shapes)
+    missing = find_mismatched_items(exchange, "compare_models", shapes)
     if missing:
         differing = [name + shape for name, shape in missing]
         name, _ = missing[0]

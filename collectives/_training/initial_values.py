@@ -10,7 +10,7 @@ from torch import Tensor, nn
 
 from .._utils.reporting import abbreviate
 from .._utils.values import checksum
-from .coordination import is_equal_everywhere, missing_somewhere
+from .coordination import find_mismatched_items, is_equal_across_ranks
 from .ddp import shared_parameters, shared_tensors
 
 if TYPE_CHECKING:
@@ -39,9 +39,9 @@ class InitialValues(NamedTuple):
         return cls(torch.initial_seed(), parameters, buffer_checksums(module))
 
 
-def warn_if_built_apart(values: InitialValues, exchange: Exchange) -> None:
+def warn_if_initial_values_differ(values: InitialValues, exchange: Exchange) -> None:
     """Warn on rank 0 about shared tensors that differ although the ranks have the same seed."""
-    if not is_equal_everywhere(exchange, "compare_seeds", values.seed):
+    if not is_equal_across_ranks(exchange, "compare_seeds", values.seed):
         return  # Replicas then start from different random values, and rely on DDP's broadcast.
     kept = find_differing(values.kept_buffers, exchange)
     at_first = find_differing({**values.parameters, **values.buffers}, exchange)
@@ -86,7 +86,7 @@ def _checksum(x: Tensor) -> str:
 
 def find_differing(checksums: Mapping[str, str], exchange: Exchange) -> list[str]:
     """Return the names of the tensors whose values are not the same on all ranks."""
-    differing = missing_somewhere(exchange, "compare_values", checksums)
+    differing = find_mismatched_items(exchange, "compare_values", checksums)
     return sorted({name for name, _ in differing})
 
 

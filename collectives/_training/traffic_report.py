@@ -20,7 +20,7 @@ _MIN_IDLE_SHARE = 0.02
 # A rank stands out if it has caused this many times as much waiting as any other.
 _MIN_LEAD = 2
 _COLUMNS = ("operation", "calls", "bytes", "waiting", "waited for")
-_NOTES = (
+_FOOTNOTES = (
     "Calls and bytes (sent and received) include the backward pass. Waiting is a share of the",
     "training time, measured on the host. The traffic of DDP and FSDP themselves is not counted.",
 )
@@ -172,8 +172,8 @@ def find_straggler(ranks: UsageByRank, operation: str) -> int | None:
         usage = usages.get(operation)
         if usage is None:
             continue
-        is_held_up = usage.idle > _MIN_IDLE_SHARE * usage.elapsed
-        if not is_held_up:
+        is_delayed = usage.idle > _MIN_IDLE_SHARE * usage.elapsed
+        if not is_delayed:
             continue
         cause = _follow_waits(ranks, rank, operation, ends)
         if cause is not None:
@@ -217,19 +217,19 @@ def _follow_waits(ranks: UsageByRank, rank: int, operation: str, ends: _ChainEnd
 
 def _find_delay(ranks: UsageByRank, rank: int, peer: int, operation: str) -> str | None:
     """Return the operation in which ``peer`` was held up, if that is why ``rank`` waited for it."""
-    own = ranks[rank]
+    rank_usages = ranks[rank]
     delays = {}
     for name, usage in ranks[peer].items():
         if name == operation:
             delays[name] = usage.idle
         elif usage.peer != rank:
             # Another operation makes the peer late only if it waits there for longer than the rank.
-            own_idle = 0.0
-            if name in own:
-                own_idle = own[name].idle
-            delays[name] = max(usage.idle - own_idle, 0.0)
+            rank_idle = 0.0
+            if name in rank_usages:
+                rank_idle = rank_usages[name].idle
+            delays[name] = max(usage.idle - rank_idle, 0.0)
     total_delay = sum(delays.values())
-    waited_for_peer = own[operation].idle
+    waited_for_peer = rank_usages[operation].idle
     if total_delay < waited_for_peer / 2:
         return None  # For the most part, the peer was slow by itself.
     return max(delays, key=delays.__getitem__, default=None)
@@ -240,12 +240,12 @@ def _find_delay(ranks: UsageByRank, rank: int, peer: int, operation: str) -> str
 
 def report(meter: Meter, world: Exchange | None) -> str:
     """Return the table for the ranks of ``world`` or, without communicating, for this rank."""
-    own = meter.usage()
+    local = meter.usage()
     if world is None:
         # One rank cannot tell whether its peers were slow or were held up, so no peer is named.
-        unattributed = {operation: usage._replace(peer=None) for operation, usage in own.items()}
+        unattributed = {operation: usage._replace(peer=None) for operation, usage in local.items()}
         return format_table({0: unattributed}, title="Exchanges of this rank")
-    rows = {operation: list(usage) for operation, usage in own.items()}
+    rows = {operation: list(usage) for operation, usage in local.items()}
     gathered = world.all_gather([rows])
     ranks: dict[int, dict[str, Usage]] = {}
     for rank, rows_of_rank in zip(
@@ -285,7 +285,7 @@ def format_table(ranks: UsageByRank, *, title: str) -> str:
         )
         rows.append(row)
     lines = align(rows, sides="<>>>>", gap="   ")
-    return "\n".join([f"{title}:", "", *lines, "", *_NOTES])
+    return "\n".join([f"{title}:", "", *lines, "", *_FOOTNOTES])
 
 
 def _format_bytes(nbytes: float) -> str:

@@ -42,9 +42,9 @@ class SimulatedAdapter(Adapter):
             transport=self.transport,
         )
 
-    def adopt(self, parts: Any) -> None:
-        """Prepare a model with rank-local parts for a plain training loop."""
-        parts.prepare()
+    def adopt(self, local_state: Any) -> None:
+        """Prepare a model with rank-local parameters for a plain training loop."""
+        local_state.prepare()
 
 
 class Simulation:

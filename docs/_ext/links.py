@@ -36,7 +36,7 @@ CLASS_OF_VARIABLE = {
     "exchange": "Exchange",
     "ring": "Exchange",
     "pending": "Pending",
-    "parts": "RankLocalParameters",
+    "local_params": "RankLocalParameters",
 }
 # These plain words have no other meaning in the guides.
 OUR_WORDS = {"join", "shift", "simulate"}

@@ -57,10 +57,10 @@ def test_adapter_of_the_architecture_page(rank: int) -> None:
 
     model = torch.nn.Linear(1, 1)
     torch.nn.init.constant_(model.weight, rank)
-    with pytest.raises(ContextError, match="rank_local: MyAdapter does not accept") as refusal:
+    with pytest.raises(ContextError, match="rank_local: MyAdapter does not accept") as rejection:
         rank_local(model, exchange, "weight", samples="own")
     hint: dict[str, Any] = {}
-    exec(str(refusal.value).split("`")[1], hint)
+    exec(str(rejection.value).split("`")[1], hint)
     type(adapter).adopt = hint["adopt"]
     rank_local(model, copy.copy(exchange), "weight", samples="own")
     assert DistributedDataParallel(model).module.weight == rank
@@ -103,7 +103,7 @@ def test_launched_processes_run_alone_only_on_purpose(monkeypatch: pytest.Monkey
 
 
 @pytest.mark.ranks(2)
-def test_the_adapter_of_a_device_mesh_accepts_parts(rank: int) -> None:
+def test_the_adapter_of_a_device_mesh_accepts_rank_local_parameters(rank: int) -> None:
     exchange = Exchange.from_device_mesh(init_device_mesh("cpu", (2,)))
     model = torch.nn.Linear(1, 1)
     torch.nn.init.constant_(model.weight, rank)
@@ -160,7 +160,7 @@ def test_hooks_are_called() -> None:
     simulate(2, program)
 
 
-def test_a_runtime_that_counts_batches_must_know_a_shuffled_loader() -> None:
+def test_a_framework_that_counts_batches_must_know_a_shuffled_loader() -> None:
     exchange = Exchange(Ring, Hooks(RawDDPAdapter(device="cpu")))
     assert repr(exchange) == "Exchange(Ring, Hooks)"
     dataset: Any = torch.arange(7)

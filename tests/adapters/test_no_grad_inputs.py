@@ -54,7 +54,7 @@ def fit(module: Base, **options: Any) -> dict[str, Tensor]:
     return module.net.state_dict()
 
 
-def train_in_one_process(net: nn.Module, loss_of_step: Callable[[int], Tensor]) -> None:
+def train_in_single_process(net: nn.Module, loss_of_step: Callable[[int], Tensor]) -> None:
     optimizer = sgd(net)
     for step in range(STEPS):
         optimizer.zero_grad()
@@ -80,7 +80,7 @@ def test_memory_bank() -> None:
         banks.append(x.detach().roll(1, 0))
         return (x * banks[step]).mean()
 
-    train_in_one_process(net, loss)
+    train_in_single_process(net, loss)
     assert_close(fit(Bank(linear())), net.state_dict())
 
 
@@ -99,7 +99,7 @@ def test_batch_from_a_neighbor_that_one_rank_ignores(rank: int) -> None:
     def loss(step: int) -> Any:
         return net(torch.cat([batch(0, step), batch(1, step)]).cumsum(0)).square().mean()
 
-    train_in_one_process(net, loss)
+    train_in_single_process(net, loss)
     assert_close(fit(Mixing(linear())), net.state_dict())
 
 
@@ -129,7 +129,7 @@ class Stage(Base):
 
 def check_pipeline(rank: int, device: str) -> None:
     stages = make_stages()
-    train_in_one_process(stages, lambda step: stages(batch(0, step)).square().mean())
+    train_in_single_process(stages, lambda step: stages(batch(0, step)).square().mean())
     # Without the broadcast, the first stage has nothing that requires grad.
     for broadcasts in (True, False):
         stage = Stage(rank, broadcasts=broadcasts)

@@ -94,7 +94,7 @@ def assert_gradients(model: Any, factors: list[int]) -> None:
 
 # ---- a constant loss -----------------------------------------------------------------------------
 
-CONSTANT_CASES = [
+NO_GRAD_CASES = [
     "all_gather",
     "shift",
     "head",
@@ -106,7 +106,7 @@ CONSTANT_CASES = [
 ]
 
 
-def check_constant_loss(case: str, rank: int, size: int, **options: Any) -> None:
+def check_no_grad_loss(case: str, rank: int, size: int, **options: Any) -> None:
     accumulate = 2 if case == "accumulation" else 1
     everyone = range(size)
     # These ranks return a constant. With a shift, rank 0 is the only idle rank of batch 6.
@@ -152,17 +152,17 @@ def check_constant_loss(case: str, rank: int, size: int, **options: Any) -> None
 
 @pytest.mark.sample("ranks=3-joined", "ranks=2-head")
 @pytest.mark.ranks(2, 3, timeout=100)
-@pytest.mark.parametrize("case", CONSTANT_CASES)
-def test_constant_loss_after_an_exchange(case: str, rank: int, world_size: int) -> None:
-    check_constant_loss(case, rank, world_size)
+@pytest.mark.parametrize("case", NO_GRAD_CASES)
+def test_no_grad_loss_after_an_exchange(case: str, rank: int, world_size: int) -> None:
+    check_no_grad_loss(case, rank, world_size)
 
 
 @pytest.mark.slow
 @accelerator.ranks(3)
 @pytest.mark.filterwarnings("ignore::UserWarning")
-def test_constant_loss_on_an_accelerator(rank: int) -> None:
+def test_no_grad_loss_on_an_accelerator(rank: int) -> None:
     for case in ("all_gather", "shift", "head"):
-        check_constant_loss(case, rank, 3, accelerator="gpu")
+        check_no_grad_loss(case, rank, 3, accelerator="gpu")
 
 
 @pytest.mark.sample("ranks=2-shift")

@@ -31,13 +31,13 @@ class WithoutFloat64(TorchDispatchMode):
 def clip_and_measure(adapter: Adapter) -> tuple[float, float]:
     exchange = Exchange(Ring, adapter)
     model = nn.Linear(1, 1)
-    parts = rank_local(model, exchange, "bias", samples="own")
+    local_params = rank_local(model, exchange, "bias", samples="own")
     model.weight.grad = torch.tensor([[4.0]])
     model.bias.grad = torch.tensor([3.0 if exchange.rank == 0 else 0.0])
     own = [torch.tensor([2.0 * exchange.rank])]
     assert exchange.consensus_distance(own).dtype == torch.float64  # Other devices keep it.
     with WithoutFloat64():  # type: ignore[no-untyped-call]
-        norm = parts.clip_grad_norm_(model.parameters(), 1.0)
+        norm = local_params.clip_grad_norm_(model.parameters(), 1.0)
         distance = exchange.consensus_distance(own)
     assert model.weight.grad.item() == pytest.approx(0.8)
     return norm.item(), distance.item()

@@ -145,7 +145,7 @@ def preempt(job: Job, number: int, generator: random.Random) -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
-    ("number", "has_parts", "rows", "ranks_per_host"),
+    ("number", "has_rank_local", "rows", "ranks_per_host"),
     [
         (signal.SIGTERM, False, LARGE, 1),
         (signal.SIGTERM, True, SMALL, 2),
@@ -154,10 +154,10 @@ def preempt(job: Job, number: int, generator: random.Random) -> None:
     ],
 )
 def test_20_preemptions_at_random_moments(
-    number: int, has_parts: bool, rows: int, ranks_per_host: int
+    number: int, has_rank_local: bool, rows: int, ranks_per_host: int
 ) -> None:
     """Each job resumes from the checkpoint of the previous one."""
-    make = partial(unsteady, rows=rows, has_parts=has_parts)
+    make = partial(unsteady, rows=rows, has_rank_local=has_rank_local)
     slurm = number != signal.SIGTERM
     options: dict[str, Any] = {"ranks_per_host": ranks_per_host, "slurm": slurm}
     generator = random.Random(0)
@@ -183,7 +183,7 @@ def test_20_preemptions_at_random_moments(
 # ---- without a signal ----------------------------------------------------------------------------
 
 
-def stops_on_rank_1(place: str, *, has_parts: bool) -> Preemptible:
+def stops_on_rank_1(place: str, *, has_rank_local: bool) -> Preemptible:
     """Return a model whose rank 1 waits at this place of the sixth batch, for its end."""
 
     def visit(current: str) -> None:
@@ -193,20 +193,22 @@ def stops_on_rank_1(place: str, *, has_parts: bool) -> Preemptible:
         elif model.position == (1, 0):  # The start may take longer than this.
             dist.distributed_c10d._set_pg_timeout(timedelta(seconds=4))
 
-    model = Preemptible(has_parts=has_parts)
+    model = Preemptible(has_rank_local=has_rank_local)
     model.visit = visit
     return model
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("has_parts", [False, True])
+@pytest.mark.parametrize("has_rank_local", [False, True])
 @pytest.mark.parametrize("fate", ["lost", "killed"])
 @pytest.mark.parametrize("place", ["before the exchange", "after backward"])
 def test_loss_of_a_rank_ends_a_run_that_saves_on_exceptions(
-    place: str, fate: str, has_parts: bool
+    place: str, fate: str, has_rank_local: bool
 ) -> None:
     with Cluster(2) as cluster:
-        job = launch(cluster, partial(stops_on_rank_1, place, has_parts=has_parts), epochs=3)
+        job = launch(
+            cluster, partial(stops_on_rank_1, place, has_rank_local=has_rank_local), epochs=3
+        )
         assert job.wait_for("ARRIVED"), job.report()
         if fate == "lost":
             cluster.power_off(1)
@@ -218,4 +220,4 @@ def test_loss_of_a_rank_ends_a_run_that_saves_on_exceptions(
         assert expected in last_error, job.report()
         assert "Connection reset" not in job.output(0)
         assert "of 1800 s" not in job.output(0)
-        assert (cluster.directory / "run" / "on_exception.ckpt").exists() != has_parts
+        assert (cluster.directory / "run" / "on_exception.ckpt").exists() != has_rank_local

@@ -1,4 +1,4 @@
-"""After the job, one rank's part must not act as the whole model, and a whole model must run."""
+"""After the job, one rank's shard must not act as the full model, and a full model must run."""
 
 from __future__ import annotations
 
@@ -111,7 +111,7 @@ def ways_to_run(model: Mixture) -> list[Callable[[Tensor], Any]]:
 
 @pytest.mark.slow
 @pytest.mark.ranks(2, timeout=200)
-def test_part_is_refused_after_fit_and_the_checkpoint_runs(rank: int, tmp_path: Path) -> None:
+def test_shard_is_rejected_after_fit_and_the_checkpoint_runs(rank: int, tmp_path: Path) -> None:
     path = tmp_path / "last.ckpt"
     model = Mixture()
     trainer = make_trainer()
@@ -155,7 +155,7 @@ def test_part_is_refused_after_fit_and_the_checkpoint_runs(rank: int, tmp_path: 
 
 
 @pytest.mark.ranks(1, timeout=100)
-def test_model_that_one_rank_has_trained_is_whole(rank: int) -> None:
+def test_model_that_one_rank_has_trained_is_a_full_model(rank: int) -> None:
     model = Mixture()
     trainer = make_trainer()
     trainer.fit(model, loader(rank))
@@ -167,7 +167,7 @@ def test_model_that_one_rank_has_trained_is_whole(rank: int) -> None:
 @pytest.mark.slow
 @pytest.mark.ranks(1, backend=None, timeout=100)
 @pytest.mark.parametrize("has_room", [False, True])
-def test_main_process_runs_only_if_it_holds_all_parts(has_room: bool) -> None:
+def test_main_process_runs_only_if_it_holds_all_shards(has_room: bool) -> None:
     class Forked(Mixture):
         def configure_model(self) -> None:
             self.mixture.experts.update({str(i): linear(i) for i in range(4)})
@@ -188,7 +188,7 @@ def test_main_process_runs_only_if_it_holds_all_parts(has_room: bool) -> None:
 
 @pytest.mark.ranks(2, timeout=100)
 @pytest.mark.parametrize("uses_fabric", [False, True])
-def test_part_is_refused_after_a_loop(uses_fabric: bool, tmp_path: Path) -> None:
+def test_shard_is_rejected_after_a_loop(uses_fabric: bool, tmp_path: Path) -> None:
     fabric = None
     if uses_fabric:
         fabric = make_fabric()
@@ -205,7 +205,7 @@ def test_part_is_refused_after_a_loop(uses_fabric: bool, tmp_path: Path) -> None
         exchange.all_reduce(X)
 
     saved = torch.load(tmp_path / "a")["model"]
-    whole = Layer(exchange)  # It shares the Exchange with the part.
+    whole = Layer(exchange)  # It shares the Exchange with the shard.
     whole.load_state_dict(saved)
     assert_same(whole(X), expected)
     model.experts.update({str(i): linear(50) for i in range(4)})
@@ -226,7 +226,7 @@ def mark_experts(model: Layer, exchange: Exchange) -> None:
 
 
 @pytest.mark.ranks(1)
-def test_part_is_refused_in_a_job_of_one_rank() -> None:
+def test_shard_is_rejected_in_a_job_of_one_rank() -> None:
     for model in simulate(2, pickled_layer, mark_experts):
         with is_refused(), torch.no_grad():
             model(X)
@@ -237,7 +237,7 @@ class AnyOperation(Layer):
         return call(self.exchange, example(0, 1))
 
 
-def check_every_operation_is_refused() -> None:
+def check_every_operation_is_rejected() -> None:
     def program(adapter: Any) -> AnyOperation:
         model = AnyOperation(Exchange(Ring, adapter))
         mark_experts(model, model.exchange)
@@ -251,13 +251,13 @@ def check_every_operation_is_refused() -> None:
             model(OPERATIONS[name].call)
 
 
-def test_every_operation_is_refused_without_a_group() -> None:
-    check_every_operation_is_refused()
+def test_every_operation_is_rejected_without_a_group() -> None:
+    check_every_operation_is_rejected()
 
 
 @pytest.mark.ranks(1)
-def test_every_operation_is_refused_in_a_group_of_one_rank() -> None:
-    check_every_operation_is_refused()
+def test_every_operation_is_rejected_in_a_group_of_one_rank() -> None:
+    check_every_operation_is_rejected()
 
 
 def test_pass_without_operations_only_warns() -> None:
@@ -268,7 +268,7 @@ def test_pass_without_operations_only_warns() -> None:
         model(X)
 
 
-def test_functional_operation_of_a_part_warns_and_that_of_another_model_does_not() -> None:
+def test_functional_operation_of_a_shard_warns_and_that_of_another_model_does_not() -> None:
     model, _ = simulate(2, pickled_layer, mark_experts)
     model.exchange = functional
     with pytest.warns(UserWarning, match=MESSAGE), torch.no_grad():
@@ -276,7 +276,7 @@ def test_functional_operation_of_a_part_warns_and_that_of_another_model_does_not
     Layer(functional)(X)
 
 
-def test_model_whose_parts_the_user_has_merged_or_deleted_runs() -> None:
+def test_model_whose_shards_the_user_has_merged_or_deleted_runs() -> None:
     def mark_own(model: Layer, exchange: Exchange) -> None:
         model.keep_own()
         mark_experts(model, exchange)
@@ -304,6 +304,6 @@ def test_replicas_share_one_compiled_graph() -> None:
     assert counter.frame_count == 1
 
 
-def test_each_replica_is_a_whole_model() -> None:
+def test_each_replica_is_a_full_model() -> None:
     for model in simulate(2, pickled_layer, partial(independent_replicas, init_sync=False)):
         assert_same(model(X), Layer(functional)(X))

@@ -26,10 +26,10 @@ from collectives.testing import simulate
 from tests.support.rank_local_jobs import (
     adam,
     assert_same,
+    library_warnings,
     linear,
     make_fabric,
     make_trainer,
-    own_warnings,
     random,
 )
 
@@ -66,7 +66,7 @@ class WithSampler(TensorParallel):
         return DataLoader(DATA, 2, sampler=sampler)
 
 
-def check_against_one_process(module: TensorParallel, rank: int, batch_size: int) -> None:
+def check_against_single_process(module: TensorParallel, rank: int, batch_size: int) -> None:
     layers = nn.ModuleList(linear(seed) for seed in range(3))
     trunk, *shards = layers
     optimizer = adam(layers.parameters())
@@ -80,7 +80,7 @@ def check_against_one_process(module: TensorParallel, rank: int, batch_size: int
 
 @pytest.mark.slow
 @pytest.mark.ranks(2, 4, timeout=100)
-def test_same_refuses_lightnings_sampler(rank: int, world_size: int) -> None:
+def test_same_rejects_lightnings_sampler(rank: int, world_size: int) -> None:
     axis = "tensor" if world_size == 4 else None
     with pytest.raises(ExchangeMismatch, match=f"{DIFFERENT}.*replicate={axis!r}"):
         make_trainer(use_distributed_sampler=True).fit(
@@ -88,16 +88,16 @@ def test_same_refuses_lightnings_sampler(rank: int, world_size: int) -> None:
         )
     module = WithSampler(rank, "same", axis)
     make_trainer(use_distributed_sampler=True).fit(module)
-    check_against_one_process(module, rank, batch_size=world_size)
+    check_against_single_process(module, rank, batch_size=world_size)
     with pytest.raises(ExchangeMismatch, match=EQUAL):
         make_trainer().fit(WithSampler(rank, "split", axis))
 
 
 @pytest.mark.ranks(2, timeout=100)
-def test_remedies(rank: int) -> None:
+def test_suggested_fixes(rank: int) -> None:
     module = TensorParallel(rank, "same")
     make_trainer(use_distributed_sampler=False).fit(module, DataLoader(DATA, 2))
-    check_against_one_process(module, rank, batch_size=2)
+    check_against_single_process(module, rank, batch_size=2)
     loader = DataLoader(DATA, 2, sampler=DistributedSampler(DATA))
     make_trainer(use_distributed_sampler=False).fit(TensorParallel(rank, "split"), loader)
     for splits in (True, False):
@@ -135,7 +135,7 @@ class Evaluated(TensorParallel):
 @pytest.mark.sample("ranks=2")
 @pytest.mark.ranks(2, 4, timeout=100)
 @pytest.mark.filterwarnings("ignore:Using `DistributedSampler` with the dataloaders")
-def test_same_also_holds_for_evaluation(rank: int, world_size: int) -> None:
+def test_same_also_applies_to_evaluation(rank: int, world_size: int) -> None:
     module = Evaluated(rank, "same", "tensor" if world_size == 4 else None)
     hidden = linear(0)(DATA)
     expected = (linear(1)(hidden) + linear(2)(hidden) - DATA).square().mean().item()
@@ -197,7 +197,7 @@ def test_loops_only_warn_about_the_first_arguments_of_ddp(runtime: str, rank: in
         ("same", warm_up + rank, DIFFERENT),
         ("split", warm_up, EQUAL),
     ]:
-        with own_warnings() as messages:
+        with library_warnings() as messages:
             wrapped = wrap(samples)
             wrapped(input=first).sum().backward()
             wrapped(input=first).sum().backward()
@@ -236,9 +236,9 @@ class BatchRecord:
 def test_what_is_compared(first: object, second: object, refused: str | None, samples: Any) -> None:
     def program(adapter: Adapter) -> bool:
         exchange = Exchange(Ring, adapter)
-        parts = rank_local(linear(0), exchange, "weight", "bias", samples=samples)
+        local_params = rank_local(linear(0), exchange, "weight", "bias", samples=samples)
         try:
-            parts._parts.run.check_samples([first, second][exchange.rank])
+            local_params._local_state.grad_hooks.check_samples([first, second][exchange.rank])
         except ExchangeMismatch:
             return True
         return False

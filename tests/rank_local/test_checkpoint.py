@@ -52,11 +52,11 @@ from tests.support.rank_local_jobs import (
     Reference,
     adam,
     assert_same,
+    library_warnings,
     linear,
     loader,
     make_fabric,
     make_trainer,
-    own_warnings,
     random,
 )
 from tests.support.releases import (
@@ -72,7 +72,7 @@ pytestmark = pytest.mark.filterwarnings("ignore:::lightning")
 
 ROWS = random(0, 24, 3)
 WEIGHTS = random(1, 5, 3, 3)  # Five experts do not divide evenly among two or three ranks.
-LAYOUTS = [(1, 2), (1, 3), (2, 2)]  # The numbers of copies and of parts.
+LAYOUTS = [(1, 2), (1, 3), (2, 2)]  # The numbers of replicas and of shards.
 
 
 def names(directory: Path) -> list[str]:
@@ -82,8 +82,8 @@ def names(directory: Path) -> list[str]:
 # ---- from 2 to 3 to 2 x 2 ranks, and then to one process -----------------------------------------
 
 
-def build_experts(kind: str, part: int, parts: int) -> Any:
-    own = torch.arange(5).tensor_split(parts)[part].tolist()
+def build_experts(kind: str, shard: int, num_shards: int) -> Any:
+    own = torch.arange(5).tensor_split(num_shards)[shard].tolist()
     if kind == "slices":
         return nn.Parameter(WEIGHTS[own])
     return nn.ParameterDict({str(index): WEIGHTS[index].clone() for index in own})
@@ -118,8 +118,8 @@ class Mixture(pl.LightningModule):
 
     def configure_model(self) -> None:
         if not hasattr(self, "experts"):
-            parts = self.exchange.topology.shape[1]
-            self.experts = build_experts(self.kind, self.exchange.rank % parts, parts)
+            num_shards = self.exchange.topology.shape[1]
+            self.experts = build_experts(self.kind, self.exchange.rank % num_shards, num_shards)
             self.head = linear(1)
 
     def on_load_checkpoint(self, _checkpoint: object) -> None:
@@ -136,10 +136,10 @@ class Mixture(pl.LightningModule):
 class PlainMixture(nn.Module):
     """The same model under Fabric, in a plain loop, or without this library."""
 
-    def __init__(self, kind: str, part: int = 0, parts: int = 1) -> None:
+    def __init__(self, kind: str, shard: int = 0, num_shards: int = 1) -> None:
         super().__init__()
         self.trunk = linear(0)
-        self.experts = build_experts(kind, part, parts)
+        self.experts = build_experts(kind, shard, num_shards)
         self.head = linear(1)
         self.exchange: Any = None
 
@@ -151,16 +151,16 @@ class PlainMixture(nn.Module):
         return (output - x).square().mean()
 
 
-def own_batches(rank: int, size: int) -> list[Tensor]:
+def local_batches(rank: int, size: int) -> list[Tensor]:
     return [x[rank::size] for x in ROWS.split(12)]
 
 
-def in_one_process(kind: str, epochs: int) -> tuple[PlainMixture, Any, dict[str, Tensor]]:
+def in_single_process(kind: str, epochs: int) -> tuple[PlainMixture, Any, dict[str, Tensor]]:
     """Return the model, its optimizer and the moving average of its weights."""
     model = PlainMixture(kind)
     optimizer = adam(model.parameters())
     average: dict[str, Tensor] = {}
-    for x in own_batches(0, 1) * epochs:
+    for x in local_batches(0, 1) * epochs:
         optimizer.zero_grad()
         model(x).backward()
         assert nn.utils.clip_grad_norm_(model.parameters(), CLIP) > CLIP
@@ -196,8 +196,8 @@ def test_trainer_moves_between_layouts(kind: str, rank: int, tmp_path: Path) -> 
             max_epochs=epoch + 1,
         )
         previous = tmp_path / f"run/epoch={epoch - 1}.ckpt" if epoch else None
-        batches: Any = own_batches(rank, dist.get_world_size())
-        with own_warnings() as messages:
+        batches: Any = local_batches(rank, dist.get_world_size())
+        with library_warnings() as messages:
             trainer.fit(Mixture(kind, layout), DataLoader(batches, None), ckpt_path=previous)
         assert messages == []
         again = Mixture.load_from_checkpoint(saver.best_model_path, layout=layout)
@@ -208,7 +208,7 @@ def test_trainer_moves_between_layouts(kind: str, rank: int, tmp_path: Path) -> 
     path = tmp_path / "run/epoch=2.ckpt"
     options = if_accepted(Mixture.load_from_checkpoint, weights_only=True)
     loaded = Mixture.load_from_checkpoint(path, **options)
-    model, _, average = in_one_process(kind, 3)
+    model, _, average = in_single_process(kind, 3)
     assert_same(loaded.state_dict(), average if HAS_WEIGHT_AVERAGING else model.state_dict())
     assert loaded.hparams["experts"] == 5
 
@@ -222,17 +222,17 @@ def train_in_a_loop(kind: str, runtime: str, path: Path, layout: Any, epoch: int
         fabric.launch()
         adapter = FabricAdapter(fabric)
     model.exchange = Exchange(Mesh(layout, axes=("data", "expert")), adapter)
-    parts = mark(model, kind)
+    local_params = mark(model, kind)
     optimizer = adam(model.parameters())
-    owner: Any = fabric or parts
+    owner: Any = fabric or local_params
     wrapped = nn.parallel.DistributedDataParallel(model) if fabric is None else fabric.setup(model)
     state = {"model": model, "optimizer": optimizer}
     if epoch:
         owner.load(path, state)
-    for x in own_batches(rank, dist.get_world_size()):
+    for x in local_batches(rank, dist.get_world_size()):
         optimizer.zero_grad()
         wrapped(x).backward()
-        parts.clip_grad_norm_(model.parameters(), CLIP)
+        local_params.clip_grad_norm_(model.parameters(), CLIP)
         optimizer.step()
     owner.save(path, state)
 
@@ -251,13 +251,13 @@ def test_loops_move_between_layouts(runtime: str, kind: str, rank: int, tmp_path
     optimizer = adam(model.parameters())
     model.load_state_dict(checkpoint["model"])
     optimizer.load_state_dict(checkpoint["optimizer"])
-    expected, expected_optimizer, _ = in_one_process(kind, 3)
+    expected, expected_optimizer, _ = in_single_process(kind, 3)
     assert_same(model.state_dict(), expected.state_dict())
     assert_same(optimizer.state_dict()["state"], expected_optimizer.state_dict()["state"])
 
 
-def test_file_of_one_process_is_divided_among_the_ranks(tmp_path: Path) -> None:
-    whole, optimizer, _ = in_one_process("slices", 1)
+def test_file_of_single_process_is_divided_among_the_ranks(tmp_path: Path) -> None:
+    whole, optimizer, _ = in_single_process("slices", 1)
     torch.save({"model": whole.state_dict(), "optimizer": optimizer.state_dict()}, tmp_path / "a")
 
     def program(adapter: Any) -> Any:
@@ -300,12 +300,12 @@ def test_embedding_table_resumes_on_other_ranks(
         own = table.tensor_split(adapter.size, dim)[adapter.rank].clone()
         layer = nn.Embedding.from_pretrained(own, freeze=False)
         exchange = Exchange(Ring, adapter)
-        parts = rank_local(layer, exchange, "weight", samples="split", dims={"weight": dim})
+        local_params = rank_local(layer, exchange, "weight", samples="split", dims={"weight": dim})
         state = {"table": layer, "optimizer": OPTIMIZERS[name](layer.parameters())}
         if adapter.size > 2:
-            parts.load(tmp_path / "last.ckpt", state)
+            local_params.load(tmp_path / "last.ckpt", state)
         step(*state.values())
-        parts.save(tmp_path / "last.ckpt", state)
+        local_params.save(tmp_path / "last.ckpt", state)
 
     expected = nn.Embedding.from_pretrained(table.clone(), freeze=False)
     optimizer = OPTIMIZERS[name](expected.parameters())
@@ -315,7 +315,7 @@ def test_embedding_table_resumes_on_other_ranks(
     assert_same(torch.load(tmp_path / "last.ckpt")["table"], expected.state_dict())
 
 
-# ---- what is stored by part, or by rank ----------------------------------------------------------
+# ---- what is stored by shard, or by rank ---------------------------------------------------------
 
 
 @pytest.mark.slow
@@ -340,7 +340,7 @@ def test_model_checkpoint_whose_name_has_a_ranks_own_metric(
 
 @pytest.mark.slow
 @pytest.mark.ranks(3, timeout=100)
-def test_one_process_reads_all_parts(rank: int, tmp_path: Path) -> None:
+def test_single_process_reads_all_shards(rank: int, tmp_path: Path) -> None:
     for name in ("experts", "gossip"):
         saver = callbacks.ModelCheckpoint(tmp_path / name, "last")
         options = {"callbacks": saver, "enable_checkpointing": True}
@@ -360,7 +360,7 @@ def test_one_process_reads_all_parts(rank: int, tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.ranks(2, timeout=100)
 def test_shared_weights_and_their_optimizer_state_are_saved_once(rank: int, tmp_path: Path) -> None:
-    module = Module(EXPERTS, part=(rank, 2))
+    module = Module(EXPERTS, shard=(rank, 2))
     module.trunk = nn.Sequential(nn.Linear(3, 20000), nn.Linear(20000, 3)).double()
     trainer = make_trainer()
     trainer.fit(module, loader(rank))
@@ -371,9 +371,11 @@ def test_shared_weights_and_their_optimizer_state_are_saved_once(rank: int, tmp_
 
 @pytest.mark.slow
 @pytest.mark.ranks(2, timeout=100)
-def test_load_from_checkpoint_takes_no_part_for_the_whole(rank: int, tmp_path: Path) -> None:
-    def load(name: str, part: int = 0) -> dict[str, Tensor]:
-        options: dict[str, Any] = {"job": JOBS[name], "part": (part, 2), "strict": False}
+def test_load_from_checkpoint_does_not_mistake_a_shard_for_the_full_model(
+    rank: int, tmp_path: Path
+) -> None:
+    def load(name: str, shard: int = 0) -> dict[str, Tensor]:
+        options: dict[str, Any] = {"job": JOBS[name], "shard": (shard, 2), "strict": False}
         return Module.load_from_checkpoint(tmp_path / name, **options).state_dict()
 
     for name in ("gossip", "experts"):
@@ -389,10 +391,10 @@ def test_load_from_checkpoint_takes_no_part_for_the_whole(rank: int, tmp_path: P
     assert_same(replica, Reference(JOBS["gossip"], 2).fit().state(0))
     with pytest.raises(CheckpointError, match=r"a different expert\.0\.weight for each of 2 parts"):
         load("experts")
-    unmarked = Module(EXPERTS, marked=False, part=(1, 2))
+    unmarked = Module(EXPERTS, marked=False, shard=(1, 2))
     with pytest.raises(RuntimeError, match=r"expected torch\.Tensor"):
         unmarked.load_state_dict(torch.load(tmp_path / "experts")["state_dict"], strict=False)
-    second = Module(EXPERTS, part=(1, 2))
+    second = Module(EXPERTS, shard=(1, 2))
     second.load_state_dict(read_checkpoint(tmp_path / "experts")[1]["state_dict"])
     assert_same(second.state_dict(), Reference(EXPERTS, 2).fit().state(1))
 
@@ -408,8 +410,8 @@ def marked_layer(
 
 
 def save_layer(adapter: Adapter, path: Path | str, value: float = 1.0, **options: Any) -> None:
-    model, parts = marked_layer(adapter, value, **options)
-    parts.save(path, {"model": model})
+    model, local_params = marked_layer(adapter, value, **options)
+    local_params.save(path, {"model": model})
 
 
 def saved_biases(path: Path | str) -> list[float]:
@@ -439,9 +441,9 @@ def test_checkpoints_that_do_not_fit_raise_on_all_ranks(
     saved: Any, size: int, loading: Any, message: str, tmp_path: Path
 ) -> None:
     def load(adapter: Adapter) -> None:
-        model, parts = marked_layer(adapter, **loading)
+        model, local_params = marked_layer(adapter, **loading)
         with pytest.raises(CheckpointError, match=message):
-            parts.load(tmp_path / "last.ckpt", {"model": model})
+            local_params.load(tmp_path / "last.ckpt", {"model": model})
 
     simulate(2, partial(save_layer, **saved), tmp_path / "last.ckpt")
     simulate(size, load)
@@ -451,7 +453,7 @@ def test_checkpoints_that_do_not_fit_raise_on_all_ranks(
 @pytest.mark.ranks(2, timeout=100)
 def test_a_missing_expert_is_named(rank: int, tmp_path: Path) -> None:
     path = tmp_path / "last.ckpt"
-    batches: Any = own_batches(rank, 2)
+    batches: Any = local_batches(rank, 2)
     trainer = make_trainer()
     trainer.fit(Mixture("names", (1, 2)), DataLoader(batches, None))
     trainer.save_checkpoint(path)
@@ -468,7 +470,7 @@ def test_a_missing_expert_is_named(rank: int, tmp_path: Path) -> None:
     ("dims", "message"),
     [({"bias": 1}, "is not a slice along dim 1"), ({"weight": 0}, r"local .* under \['weight'\]")],
 )
-def test_wrong_dims_are_refused_before_training(dims: dict[str, int], message: str) -> None:
+def test_wrong_dims_are_rejected_before_training(dims: dict[str, int], message: str) -> None:
     with pytest.raises(ArgumentError, match=message):
         simulate(2, partial(marked_layer, dims=dims))
 
@@ -478,22 +480,22 @@ def test_other_state_returns_to_its_rank(tmp_path: Path) -> None:
     path = tmp_path / "last.ckpt"
 
     def build(adapter: Any) -> tuple[RankLocalParameters, dict[str, Any]]:
-        model, parts = marked_layer(adapter)
+        model, local_params = marked_layer(adapter)
         state = {"model": model, "first": adam([model.weight, model.bias])}
         if adapter.rank == 1:
             state |= {"first": adam([model.bias]), "second": adam([model.weight])}
-        return parts, state
+        return local_params, state
 
     def program(adapter: Any) -> None:
-        parts, state = build(adapter)
+        local_params, state = build(adapter)
         for x in state["model"].parameters():
             x.grad = x.detach().clone()
         for optimizer in list(state.values())[1:]:
             optimizer.step()
         state["first"].param_groups[0]["lr"] = 1 + adapter.rank
-        parts.save(path, {**state, "position": adapter.rank, "epoch": 3})
-        parts, resumed = build(adapter)
-        assert parts.load(path, resumed) == {"position": adapter.rank, "epoch": 3}
+        local_params.save(path, {**state, "position": adapter.rank, "epoch": 3})
+        local_params, resumed = build(adapter)
+        assert local_params.load(path, resumed) == {"position": adapter.rank, "epoch": 3}
         for key, value in state.items():
             assert repr(resumed[key].state_dict()) == repr(value.state_dict())
 
@@ -502,27 +504,29 @@ def test_other_state_returns_to_its_rank(tmp_path: Path) -> None:
 
 def test_other_state_of_other_ranks_warns(tmp_path: Path) -> None:
     def program(adapter: Any, rows: int) -> Any:
-        model, parts = marked_layer(adapter, rows=rows, **SLICED)
+        model, local_params = marked_layer(adapter, rows=rows, **SLICED)
         if adapter.size == 3:
-            return parts.load(tmp_path / "last.ckpt", {"model": model})
-        return parts.save(tmp_path / "last.ckpt", {"model": model, "seed": adapter.rank, "step": 1})
+            return local_params.load(tmp_path / "last.ckpt", {"model": model})
+        return local_params.save(
+            tmp_path / "last.ckpt", {"model": model, "seed": adapter.rank, "step": 1}
+        )
 
     simulate(2, program, 3)
     with pytest.warns(UserWarning, match=r"\['seed'\] differed between the 2 ranks"):
         assert simulate(3, program, 2) == [{"seed": 0, "step": 1}] * 3
 
 
-def test_submodules_and_averages_are_whole_but_a_teacher_is_left_alone(tmp_path: Path) -> None:
+def test_submodules_and_averages_are_full_but_a_teacher_is_left_alone(tmp_path: Path) -> None:
     def program(adapter: Any) -> None:
         model = nn.Sequential(linear(adapter.rank))
-        parts = rank_local(model, Exchange(Ring, adapter), "0", samples="own", dims={"0": 0})
+        local_params = rank_local(model, Exchange(Ring, adapter), "0", samples="own", dims={"0": 0})
         state = {
             "layer": model[0],
             "average": torch.optim.swa_utils.AveragedModel(model),
             "teacher": nn.Sequential(linear(7)),
         }
-        parts.save(tmp_path / "last.ckpt", state)
-        parts.load(tmp_path / "last.ckpt", state)
+        local_params.save(tmp_path / "last.ckpt", state)
+        local_params.load(tmp_path / "last.ckpt", state)
         assert_same(model[0].bias, linear(adapter.rank).bias)
 
     simulate(2, program)
@@ -533,7 +537,7 @@ def test_submodules_and_averages_are_whole_but_a_teacher_is_left_alone(tmp_path:
     assert "by_rank" not in saved
 
 
-def test_experts_that_take_turns_are_in_the_order_of_one_process(tmp_path: Path) -> None:
+def test_experts_that_take_turns_are_in_the_order_of_single_process(tmp_path: Path) -> None:
     def build(indices: range) -> tuple[nn.Module, torch.optim.Adam]:
         layers = [nn.ModuleDict({str(i): linear(i + seed) for i in indices}) for seed in (0, 30)]
         model = nn.Sequential(linear(20), *layers, linear(21))
@@ -545,8 +549,8 @@ def test_experts_that_take_turns_are_in_the_order_of_one_process(tmp_path: Path)
 
     def program(adapter: Any) -> None:
         model, optimizer = build(range(adapter.rank, 12, 3))
-        parts = rank_local(model, Exchange(Ring, adapter), "1", "2", samples="own")
-        parts.save(tmp_path / "last.ckpt", {"optimizer": optimizer})
+        local_params = rank_local(model, Exchange(Ring, adapter), "1", "2", samples="own")
+        local_params.save(tmp_path / "last.ckpt", {"optimizer": optimizer})
 
     simulate(3, program)
     model, expected = build(range(12))
@@ -596,14 +600,14 @@ def test_optimizer_never_guesses_the_order_of_the_experts(
     def program(adapter: Any, *, saves: bool) -> None:
         others = set(experts) - set(experts[adapter.rank :: adapter.size])
         model, optimizer = build([name for name in layers if name not in others])
-        parts = rank_local(model, Exchange(Ring, adapter), *experts, samples="own")
+        local_params = rank_local(model, Exchange(Ring, adapter), *experts, samples="own")
         expected = copy.deepcopy(optimizer.state_dict()["state"])
         if saves:
-            parts.save(path, {"optimizer": optimizer})
-            optimizer.load_state_dict(parts.load(path, {})["optimizer"])
+            local_params.save(path, {"optimizer": optimizer})
+            optimizer.load_state_dict(local_params.load(path, {})["optimizer"])
         else:
             optimizer.state.clear()
-            parts.load(path, {"optimizer": optimizer})
+            local_params.load(path, {"optimizer": optimizer})
         assert_same(optimizer.state_dict()["state"], expected)
 
     simulate(size, partial(program, saves=True))
@@ -624,24 +628,26 @@ def test_optimizer_never_guesses_the_order_of_the_experts(
     assert_same(optimizer.state_dict()["state"], expected)
 
 
-def test_order_is_right_or_unknown_wherever_three_parts_hold_four_layers() -> None:
-    """A layer may be on some of the parts, as a tied embedding is in a pipeline."""
+def test_order_is_right_or_unknown_wherever_three_shards_hold_four_layers() -> None:
+    """A layer may be on some of the shards, as a tied embedding is in a pipeline."""
     names = ["a.weight", "b.weight", "c.weight", "d.weight"]
-    holders = [set(parts) for count in (1, 2, 3) for parts in combinations(range(3), count)]
+    holders = [set(shards) for count in (1, 2, 3) for shards in combinations(range(3), count)]
     for layout in product(holders, repeat=len(names)):
         placed = list(zip(names, layout, strict=True))
-        orders = [[name for name, parts in placed if part in parts] for part in range(3)]
+        orders = [[name for name, shards in placed if shard in shards] for shard in range(3)]
         merged = resharding._merge_orders(orders)
         assert merged == names or merged[-1] == resharding._UNORDERED, orders
 
 
-def test_plain_optimizer_loads_named_parts_whose_order_is_known(tmp_path: Path) -> None:
+def test_plain_optimizer_loads_named_shards_whose_order_is_known(tmp_path: Path) -> None:
     layers = ["embedding", "trunk", "head"]
 
     def program(adapter: Any) -> None:
         model, optimizer = stepped_layers(layers, layers[adapter.rank :][:2], has_groups=False)
-        parts = rank_local(model, Exchange(Ring, adapter), "embedding", "head", samples="own")
-        parts.save(tmp_path / "last.ckpt", {"optimizer": optimizer})
+        local_params = rank_local(
+            model, Exchange(Ring, adapter), "embedding", "head", samples="own"
+        )
+        local_params.save(tmp_path / "last.ckpt", {"optimizer": optimizer})
 
     simulate(2, program)
     model, expected = stepped_layers(layers, layers, has_groups=False)
@@ -666,7 +672,7 @@ class NamedExperts(pl.LightningModule):
 
 
 @pytest.mark.ranks(2, timeout=100)
-def test_trainer_resumes_named_experts_in_one_process(rank: int, tmp_path: Path) -> None:
+def test_trainer_resumes_named_experts_in_single_process(rank: int, tmp_path: Path) -> None:
     path = tmp_path / "last.ckpt"
     trainer = make_trainer()
     trainer.fit(NamedExperts(range(rank, 4, 2)), loader(rank))
@@ -693,17 +699,17 @@ def test_wrappers_that_hide_from_the_state_dict(is_wrapped_at_first: bool, tmp_p
         layer = nn.Linear(1, 6 // adapter.size)
         model = nn.Sequential(checkpoint_wrapper(layer) if is_wrapped else layer)
         name = next(name for name, x in model.named_parameters() if x is layer.bias)
-        parts = rank_local(
+        local_params = rank_local(
             model, Exchange(Ring, adapter), "0", samples="own", dims={"0.*t": 0, name: 0}
         )
         optimizer = torch.optim.SGD(model.parameters(), momentum=0.5)
         state = {"model": model, "optimizer": optimizer}
         if adapter.size == 3:
-            parts.load(tmp_path / "last.ckpt", state)
+            local_params.load(tmp_path / "last.ckpt", state)
             return optimizer.state[layer.bias]["momentum_buffer"].tolist()
         layer.bias.grad = torch.arange(3.0) + 3 * adapter.rank
         optimizer.step()
-        return parts.save(tmp_path / "last.ckpt", state)
+        return local_params.save(tmp_path / "last.ckpt", state)
 
     simulate(2, program, is_wrapped_at_first)
     assert simulate(3, program, True) == [[0, 1], [2, 3], [4, 5]]
@@ -711,34 +717,38 @@ def test_wrappers_that_hide_from_the_state_dict(is_wrapped_at_first: bool, tmp_p
 
 def test_own_state_under_the_name_of_a_shared_tensor_returns_to_its_rank(tmp_path: Path) -> None:
     def program(adapter: Any) -> None:
-        model, parts = marked_layer(adapter)
+        model, local_params = marked_layer(adapter)
         errors = {name: torch.tensor([adapter.rank]) for name in ("weight", "bias")}
-        parts.save(tmp_path / "last.ckpt", {"model": model, "errors": errors})
-        assert_same(parts.load(tmp_path / "last.ckpt", {"model": model}), {"errors": errors})
+        local_params.save(tmp_path / "last.ckpt", {"model": model, "errors": errors})
+        assert_same(local_params.load(tmp_path / "last.ckpt", {"model": model}), {"errors": errors})
 
     simulate(3, program)
 
 
 def test_wrapped_and_nested_state_dicts_move_to_other_ranks(tmp_path: Path) -> None:
     def program(adapter: Any, rows: int) -> Any:
-        model, parts = marked_layer(adapter, rows=rows, **SLICED)
+        model, local_params = marked_layer(adapter, rows=rows, **SLICED)
         wrapper = nn.ModuleDict({"ema_model": copy.deepcopy(model), "other": linear(0)})
         if adapter.size == 2:
             state = {"ema": wrapper, "best": {"model": model.state_dict()}}
-            return parts.save(tmp_path / "last.ckpt", state)
-        model.load_state_dict(parts.load(tmp_path / "last.ckpt", {"ema": wrapper})["best"]["model"])
+            return local_params.save(tmp_path / "last.ckpt", state)
+        model.load_state_dict(
+            local_params.load(tmp_path / "last.ckpt", {"ema": wrapper})["best"]["model"]
+        )
         return model.bias.tolist(), wrapper.get_parameter("ema_model.bias").tolist()
 
     simulate(2, program, 3)
     assert simulate(3, program, 2) == [(x, x) for x in ([1, 1], [1, 2], [2, 2])]
 
 
-def test_one_process_reads_each_replicas_own_state(tmp_path: Path) -> None:
+def test_single_process_reads_each_replicas_own_state(tmp_path: Path) -> None:
     def program(adapter: Any) -> None:
         model = linear(adapter.rank)
         optimizer = torch.optim.SGD(model.parameters(), lr=1 + adapter.rank)
-        parts = independent_replicas(model, Exchange(Ring, adapter), init_sync=False)
-        parts.save(tmp_path / "a", {"model": model, "optimizer": optimizer, "score": adapter.rank})
+        local_params = independent_replicas(model, Exchange(Ring, adapter), init_sync=False)
+        local_params.save(
+            tmp_path / "a", {"model": model, "optimizer": optimizer, "score": adapter.rank}
+        )
 
     simulate(2, program)
     for rank, saved in enumerate(read_checkpoint(tmp_path / "a")):
@@ -754,8 +764,8 @@ def test_one_process_reads_each_replicas_own_state(tmp_path: Path) -> None:
 def test_replicas_resume_only_on_as_many_ranks(tmp_path: Path) -> None:
     def program(adapter: Any) -> None:
         model = linear(adapter.rank)
-        parts = independent_replicas(model, Exchange(Ring, adapter), init_sync=False)
-        action = parts.save if adapter.size == 2 else parts.load
+        local_params = independent_replicas(model, Exchange(Ring, adapter), init_sync=False)
+        action = local_params.save if adapter.size == 2 else local_params.load
         action(tmp_path / "last.ckpt", {"model": model})
 
     simulate(2, program)
@@ -789,7 +799,7 @@ def check_exception(rank: int, size: int, folder: Path, **options: Any) -> None:
         module = Failing(job)
         has_failed = rank == size - 1
         raises = pytest.raises(ValueError if has_failed else PeerLost, match="bad batch")
-        with own_warnings() as messages, raises:
+        with library_warnings() as messages, raises:
             trainer.fit(module, loader(rank), loader(rank))
         # A replica that needs no other rank for its step completes it.
         is_ahead = job.is_independent and not has_failed
@@ -812,7 +822,7 @@ def check_exception(rank: int, size: int, folder: Path, **options: Any) -> None:
 @pytest.mark.slow
 @pytest.mark.ranks(2, 3, timeout=120)
 @needs_save_on_exception
-def test_all_parts_are_saved_when_one_rank_raises(
+def test_all_shards_are_saved_when_one_rank_raises(
     rank: int, world_size: int, tmp_path: Path
 ) -> None:
     check_exception(rank, world_size, tmp_path)
@@ -822,7 +832,7 @@ def test_all_parts_are_saved_when_one_rank_raises(
 @accelerator.ranks(2)
 @pytest.mark.filterwarnings("ignore::UserWarning")
 @needs_save_on_exception
-def test_all_parts_are_saved_when_one_accelerator_rank_raises(rank: int, tmp_path: Path) -> None:
+def test_all_shards_are_saved_when_one_accelerator_rank_raises(rank: int, tmp_path: Path) -> None:
     check_exception(rank, 2, tmp_path, accelerator="gpu")
 
 
@@ -899,12 +909,12 @@ def test_saving_replaces_a_link_and_not_the_checkpoint_behind_it(tmp_path: Path)
 @pytest.mark.parametrize("victim", [0, 1])
 def test_state_that_one_rank_cannot_save_raises_on_all(victim: int, tmp_path: Path) -> None:
     def program(adapter: Any) -> None:
-        model, parts = marked_layer(adapter, 5.0)
+        model, local_params = marked_layer(adapter, 5.0)
         extra = (x for x in range(1)) if adapter.rank == victim else None
         with pytest.raises((TypeError, CheckpointError), match="cannot pickle"):
-            parts.save(path, {"model": model, "extra": extra})
+            local_params.save(path, {"model": model, "extra": extra})
         with pytest.raises(CheckpointError, match="is a directory"):
-            parts.save(tmp_path, {"model": model})
+            local_params.save(tmp_path, {"model": model})
 
     path = tmp_path / "last.ckpt"
     simulate(2, save_layer, path)
@@ -930,8 +940,8 @@ def test_file_that_a_rank_names_is_not_ignored_silently(tmp_path: Path) -> None:
 
 def test_path_may_be_a_url(tmp_path: Path) -> None:
     def load(adapter: Adapter) -> float:
-        model, parts = marked_layer(adapter, 7.0)
-        parts.load(url, {"model": model})
+        model, local_params = marked_layer(adapter, 7.0)
+        local_params.load(url, {"model": model})
         return model.bias.item()
 
     url = f"memory://{tmp_path.name}/last.ckpt"
@@ -941,12 +951,12 @@ def test_path_may_be_a_url(tmp_path: Path) -> None:
 
 
 @pytest.mark.ranks(2)
-def test_a_part_is_not_saved_as_the_whole_after_the_job(tmp_path: Path) -> None:
-    model, parts = marked_layer(RawDDPAdapter())
+def test_a_shard_is_not_saved_as_the_full_model_after_the_job(tmp_path: Path) -> None:
+    model, local_params = marked_layer(RawDDPAdapter())
     dist.barrier()
     dist.destroy_process_group()
     with pytest.raises(CheckpointError, match="of 2 of a model, but this rank needs part 0 of 1"):
-        parts.save(tmp_path / "last.ckpt", {"model": model})
+        local_params.save(tmp_path / "last.ckpt", {"model": model})
 
 
 @needs_linux("an ru_maxrss in KiB")
@@ -955,9 +965,11 @@ def test_a_part_is_not_saved_as_the_whole_after_the_job(tmp_path: Path) -> None:
 def test_rank_0_needs_little_more_memory_than_the_file(rank: int, tmp_path: Path) -> None:
     import resource  # Windows lacks it.
 
-    model, parts = marked_layer(RawDDPAdapter(), rows=2**24, **SLICED)  # Each slice has 64 MiB.
+    model, local_params = marked_layer(
+        RawDDPAdapter(), rows=2**24, **SLICED
+    )  # Each slice has 64 MiB.
     before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-    parts.save(tmp_path / "last.ckpt", {"model": model})
+    local_params.save(tmp_path / "last.ckpt", {"model": model})
     extra = 1024 * (resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before)
     size = (tmp_path / "last.ckpt").stat().st_size
     print(extra / size)
@@ -974,14 +986,16 @@ def test_only_a_trusted_file_may_hold_more_than_weights(tmp_path: Path) -> None:
 
     def program(adapter: Adapter) -> None:
         model = linear(0)
-        parts = independent_replicas(model, Exchange(Ring, adapter))
-        parts.save(path, {"model": model, "ratio": NOT_WEIGHTS})
-        assert parts.load(path, {"model": model}, weights_only=False) == {"ratio": NOT_WEIGHTS}
+        local_params = independent_replicas(model, Exchange(Ring, adapter))
+        local_params.save(path, {"model": model, "ratio": NOT_WEIGHTS})
+        assert local_params.load(path, {"model": model}, weights_only=False) == {
+            "ratio": NOT_WEIGHTS
+        }
         with pytest.raises((CheckpointError, UnpicklingError), match="Weights only load failed"):
-            parts.load(path, {"model": model})
+            local_params.load(path, {"model": model})
 
     simulate(2, program)
-    assert [part["ratio"] for part in read_checkpoint(path, weights_only=False)] == [
+    assert [shard["ratio"] for shard in read_checkpoint(path, weights_only=False)] == [
         NOT_WEIGHTS
     ] * 2
     with pytest.raises(UnpicklingError, match="Weights only load failed"):

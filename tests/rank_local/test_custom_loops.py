@@ -104,7 +104,7 @@ def train_with_fabric(job: Experts, rank: int, size: int, path: Path, **options:
 
 @pytest.mark.sample("ranks=2")
 @pytest.mark.ranks(1, 2, 3, 4, timeout=120)
-def test_fabric_matches_one_process(rank: int, world_size: int, tmp_path: Path) -> None:
+def test_fabric_matches_single_process(rank: int, world_size: int, tmp_path: Path) -> None:
     for job in jobs_for(world_size):
         for namespace in FABRICS if job is EXPERTS else ["lightning.pytorch"]:
             train_with_fabric(job, rank, world_size, tmp_path / "last.ckpt", namespace=namespace)
@@ -114,30 +114,30 @@ def train_with_torch(job: Experts, rank: int, size: int, path: Path, device: str
     for epoch in range(2):
         exchange = Exchange(job.topology, RawDDPAdapter(device=device), timeout=60)
         model = Net(job, exchange)
-        parts = job.mark(model, exchange)
+        local_params = job.mark(model, exchange)
         model.to(exchange.device)
         has_shared = hasattr(model, "trunk")
         wrapped: Any = DistributedDataParallel(model) if has_shared else model
         optimizer = make_optimizer(model)
         state = {"model": model, "optimizer": optimizer, "epoch": epoch}
         if epoch == 1:
-            assert parts.load(path, state) == {"epoch": 0}
+            assert local_params.load(path, state) == {"epoch": 0}
         for index, x in enumerate(batches(rank), 1):
             accumulates = index % ACCUMULATE != 0
             with wrapped.no_sync() if accumulates and has_shared else nullcontext():
                 (wrapped(x.to(exchange.device)) / ACCUMULATE).backward()
             if not accumulates:
-                parts.clip_grad_norm_(model.parameters(), CLIP)
+                local_params.clip_grad_norm_(model.parameters(), CLIP)
                 optimizer.step()
                 optimizer.zero_grad()
                 job.after_step(model, exchange)
-        parts.save(path, state)
+        local_params.save(path, state)
         check_test_loss(model, wrapped, clipped_reference(job, size).fit(epoch + 1))
 
 
 @pytest.mark.slow
 @pytest.mark.ranks(1, 2, 3, 4, timeout=120)
-def test_plain_ddp_matches_one_process(rank: int, world_size: int, tmp_path: Path) -> None:
+def test_plain_ddp_matches_single_process(rank: int, world_size: int, tmp_path: Path) -> None:
     for job in jobs_for(world_size):
         train_with_torch(job, rank, world_size, tmp_path / "last.ckpt")
 
@@ -202,7 +202,7 @@ def test_fabric_still_loads_ordinary_files(rank: int, tmp_path: Path) -> None:
 @pytest.mark.ranks(2)
 def test_marked_lightning_module_under_fabric(rank: int) -> None:
     fabric, _ = launch(EXPERTS)
-    module: Any = Module(EXPERTS, part=(rank, 2))
+    module: Any = Module(EXPERTS, shard=(rank, 2))
     wrapped, optimizer = fabric.setup(module, module.configure_optimizers())
     for x in batches(rank):
         fabric.backward(module.exchange.join(wrapped.training_step(x)))
@@ -212,7 +212,7 @@ def test_marked_lightning_module_under_fabric(rank: int) -> None:
 
 
 @pytest.mark.ranks(2)
-def test_refusals_under_fabric(rank: int) -> None:
+def test_rejections_under_fabric(rank: int) -> None:
     x = batches(rank)[0]
     fabric, model = launch(EXPERTS)
     wrapped = fabric.setup(model)
@@ -224,7 +224,7 @@ def test_refusals_under_fabric(rank: int) -> None:
     fabric = make_runtime("Fabric")
     fabric.launch()
     with pytest.raises(ContextError, match="Under Fabric, pass strategy=RankLocalStrategy"):
-        fabric.setup(Module(EXPERTS, part=(rank, 2))).training_step(x)
+        fabric.setup(Module(EXPERTS, shard=(rank, 2))).training_step(x)
     fabric, model = launch(JOBS["gossip"])
     with pytest.raises(ArgumentError, match="call independent_replicas"):
         model.exchange.gossip_(fabric.setup(model))
@@ -232,7 +232,7 @@ def test_refusals_under_fabric(rank: int) -> None:
 
 @needs_model_parallel
 @pytest.mark.ranks(2)
-def test_model_parallel_strategy_is_refused_under_fabric() -> None:
+def test_model_parallel_strategy_is_rejected_under_fabric() -> None:
     other = make_runtime("Fabric", strategy=FabricModelParallel(lambda module, _: module))
     with pytest.raises(ContextError, match=r"ModelParallelStrategy would wrap.*DTensors"):
         rank_local(nn.Linear(1, 1), Exchange(Ring, FabricAdapter(other)), "bias", samples="own")
@@ -240,7 +240,7 @@ def test_model_parallel_strategy_is_refused_under_fabric() -> None:
 
 @pytest.mark.slow
 @pytest.mark.ranks(2, timeout=100)
-def test_refusals_with_plain_ddp(rank: int) -> None:
+def test_rejections_with_plain_ddp(rank: int) -> None:
     def marked() -> Net:
         model = Net(EXPERTS, exchange)
         rank_local(model, exchange, "expert", samples="own")
@@ -271,7 +271,7 @@ def test_refusals_with_plain_ddp(rank: int) -> None:
 @pytest.mark.sample("ranks=2-copy")
 @pytest.mark.ranks(2, timeout=120)
 @pytest.mark.parametrize("order", ["compile first", "DDP first", "copy"])
-def test_compiled_and_copied_models_keep_their_parts(order: str, rank: int) -> None:
+def test_compiled_and_copied_models_keep_their_shards(order: str, rank: int) -> None:
     model = Net(JOBS["classes"], Exchange(Ring, RawDDPAdapter()))
     rank_local(model, model.exchange, "weight", samples="own")
     wrapped: Any
@@ -291,7 +291,7 @@ def test_compiled_and_copied_models_keep_their_parts(order: str, rank: int) -> N
 
 
 @pytest.mark.ranks(2)
-def test_state_dict_of_rank_0_is_refused_on_other_ranks(rank: int, tmp_path: Path) -> None:
+def test_state_dict_of_rank_0_is_rejected_on_other_ranks(rank: int, tmp_path: Path) -> None:
     model = Net(EXPERTS, Exchange(Ring, RawDDPAdapter()))
     rank_local(model, model.exchange, "expert", samples="own")
     if rank == 0:
@@ -302,7 +302,7 @@ def test_state_dict_of_rank_0_is_refused_on_other_ranks(rank: int, tmp_path: Pat
         model.load_state_dict(state_dict)
 
 
-def test_parts_refuse_a_loss_that_counts_once() -> None:
+def test_shards_reject_a_loss_that_counts_once() -> None:
     x = torch.ones(1, 1)
 
     def program(adapter: Adapter) -> nn.Module:
@@ -335,35 +335,35 @@ def test_only_accumulated_gradients_are_divided() -> None:
 
 
 @pytest.mark.parametrize("norm_type", [1.0, 2.0, torch.inf])
-def test_norm_counts_each_part_once(norm_type: float) -> None:
+def test_norm_counts_each_shard_once(norm_type: float) -> None:
     def program(adapter: Adapter) -> float:
-        exchange = Exchange(Mesh((2, 3), axes=("data", "part")), adapter)
+        exchange = Exchange(Mesh((2, 3), axes=("data", "shard")), adapter)
         model = linear(0)
-        parts = rank_local(model, exchange, "bias", samples="own", axis="part")
+        local_params = rank_local(model, exchange, "bias", samples="own", axis="shard")
         model.weight.grad = random(9, 3, 3)
         model.bias.grad = random(exchange.rank % 3, 3)
-        return parts.clip_grad_norm_(model.parameters(), 1.0, norm_type).item()
+        return local_params.clip_grad_norm_(model.parameters(), 1.0, norm_type).item()
 
-    gradients = [random(9, 3, 3), *[random(part, 3) for part in range(3)]]
+    gradients = [random(9, 3, 3), *[random(shard, 3) for shard in range(3)]]
     expected = nn.utils.get_total_norm(gradients, norm_type).item()
     assert simulate(6, program) == pytest.approx([expected] * 6, abs=1e-12)
 
 
 @pytest.mark.parametrize("reentrant", [False, True])
-def test_copy_of_a_part_that_gets_no_rows_still_takes_part_in_the_average(reentrant: bool) -> None:
+def test_replica_that_gets_no_samples_is_still_included_in_the_average(reentrant: bool) -> None:
     class Skipping(nn.Linear):
         exchange: Exchange
 
         def forward(self, x: Tensor) -> Tensor:
-            x = self.exchange.shift(x, axis="part")
+            x = self.exchange.shift(x, axis="shard")
             if self.exchange.rank < 2:
                 x = checkpoint(super().forward, x, use_reentrant=reentrant)
             return self.exchange.join(x.sum())
 
     def program(adapter: Adapter) -> Any:
         model = Skipping(1, 1)
-        model.exchange = Exchange(Mesh((2, 2), axes=("data", "part"), periodic=True), adapter)
-        rank_local(model, model.exchange, "weight", "bias", samples="own", axis="part")
+        model.exchange = Exchange(Mesh((2, 2), axes=("data", "shard"), periodic=True), adapter)
+        rank_local(model, model.exchange, "weight", "bias", samples="own", axis="shard")
         model(torch.ones(1, requires_grad=True)).backward()
         return model.bias.grad
 
@@ -405,14 +405,14 @@ def test_one_optimizer_for_two_marked_models_has_one_norm(rank: int) -> None:
     assert norm.item() == pytest.approx((6 * 1 + 6 * 4) ** 0.5)
 
 
-def test_part_that_is_replaced_during_training_is_scaled_and_clipped() -> None:
+def test_shard_that_is_replaced_during_training_is_scaled_and_clipped() -> None:
     def program(adapter: Adapter) -> None:
         exchange = Exchange(Ring, adapter)
         model = nn.Sequential(nn.Linear(1, 1, bias=False))
-        parts = rank_local(model, exchange, "0", samples="split")
+        local_params = rank_local(model, exchange, "0", samples="split")
         for _ in range(2):
             model(torch.tensor([6.0 + 2 * exchange.rank])).backward()
-            assert parts.clip_grad_norm_(model.parameters(), 1.0) == 5
+            assert local_params.clip_grad_norm_(model.parameters(), 1.0) == 5
             model[0] = nn.Linear(1, 1, bias=False)
 
     simulate(2, program)
@@ -420,10 +420,10 @@ def test_part_that_is_replaced_during_training_is_scaled_and_clipped() -> None:
 
 def test_two_models_on_a_mesh_may_get_their_gradients_in_any_order() -> None:
     def program(adapter: Adapter) -> list[Any]:
-        exchange = Exchange(Mesh((2, 1), axes=("data", "part")), adapter)
+        exchange = Exchange(Mesh((2, 1), axes=("data", "shard")), adapter)
         models = [nn.Linear(1, 1, bias=False) for _ in range(2)]
         for model in models:
-            rank_local(model, exchange, "weight", samples="own", axis="part")
+            rank_local(model, exchange, "weight", samples="own", axis="shard")
         order = [0, 1] if exchange.rank else [1, 0]
         torch.cat([models[i](torch.tensor([100.0**i])) for i in order]).sum().backward()
         return [model.weight.grad for model in models]
@@ -434,7 +434,7 @@ def test_two_models_on_a_mesh_may_get_their_gradients_in_any_order() -> None:
 @pytest.mark.slow
 @pytest.mark.ranks(2, timeout=100)
 @pytest.mark.parametrize("compiles", [False, True])
-def test_part_stays_local_inside_a_later_wrapper(compiles: bool, rank: int) -> None:
+def test_shard_stays_local_inside_a_later_wrapper(compiles: bool, rank: int) -> None:
     def build() -> Any:
         model: Any = nn.Sequential(nn.Sequential(linear(0), linear(1 + rank)))
         rank_local(model, exchange, "0.1", samples="own")
@@ -455,15 +455,15 @@ def test_part_stays_local_inside_a_later_wrapper(compiles: bool, rank: int) -> N
     torch.testing.assert_close(bias.grad, x / 2)
 
 
-def test_sparse_gradients_are_averaged_over_the_copies() -> None:
+def test_sparse_gradients_are_averaged_across_replicas() -> None:
     def program(adapter: Adapter) -> Any:
-        exchange = Exchange(Mesh((3, 2), axes=("data", "part")), adapter)
+        exchange = Exchange(Mesh((3, 2), axes=("data", "shard")), adapter)
         model = nn.Embedding(6, 1, sparse=True)
-        parts = rank_local(model, exchange, "weight", samples="own", axis="part")
+        local_params = rank_local(model, exchange, "weight", samples="own", axis="shard")
         if exchange.rank > 1:
             model(torch.tensor([0, exchange.rank])).sum().backward()
         else:
-            parts._parts.run.finish_backward(is_accumulating=False)
+            local_params._local_state.grad_hooks.finish_backward(is_accumulating=False)
         assert model.weight.grad is not None
         assert model.weight.grad.is_sparse
         return (6 * model.weight.grad.to_dense().flatten()).tolist()
@@ -484,13 +484,13 @@ def test_independent_replicas_average_along_the_other_axes() -> None:
 
 
 @pytest.mark.parametrize("sparse", [False, True])
-def test_copies_of_a_part_agree_along_all_other_axes(sparse: bool) -> None:
+def test_replicas_of_a_shard_agree_along_all_other_axes(sparse: bool) -> None:
     def program(adapter: Adapter) -> Any:
-        exchange = Exchange(Mesh((2, 2, 3), axes=("host", "part", "data")), adapter)
+        exchange = Exchange(Mesh((2, 2, 3), axes=("host", "shard", "data")), adapter)
         start = torch.tensor([[float(exchange.rank)]])
         model = nn.Embedding.from_pretrained(start, freeze=False, sparse=sparse)
         model.register_buffer("statistic", torch.zeros(()))
-        independent_replicas(model, exchange, axis="part", init_sync=False)
+        independent_replicas(model, exchange, axis="shard", init_sync=False)
         statistic = model.get_buffer("statistic").fill_(exchange.rank)  # As a BatchNorm does.
         (6 * exchange.rank * model(torch.tensor([0]))).sum().backward()
         assert model.weight.grad is not None
@@ -503,14 +503,14 @@ def test_copies_of_a_part_agree_along_all_other_axes(sparse: bool) -> None:
 def test_replica_is_clipped_by_its_own_norm_of_the_given_order() -> None:
     def program(adapter: Adapter) -> float:
         model = linear(0)
-        parts = independent_replicas(model, Exchange(Ring, adapter))
+        local_params = independent_replicas(model, Exchange(Ring, adapter))
         model.bias.grad = torch.full_like(model.bias, 1 + adapter.context().rank)
-        return parts.clip_grad_norm_(model.parameters(), 1.0, norm_type=1).item()
+        return local_params.clip_grad_norm_(model.parameters(), 1.0, norm_type=1).item()
 
     assert simulate(2, program) == [3, 6]
 
 
-def test_exchange_over_a_subgroup_is_refused() -> None:
+def test_exchange_over_a_subgroup_is_rejected() -> None:
     with fake_world(1, 2):
         exchange = Exchange(Ring, RawDDPAdapter(dist.new_group([1])))
         with pytest.raises(ArgumentError, match="over all 2 ranks, got one over 1"):
@@ -531,13 +531,13 @@ def test_clipping_raises_on_request_if_the_norm_is_not_finite(is_independent: bo
         exchange = Exchange(Ring, adapter)
         model = linear(0)
         if is_independent:
-            parts = independent_replicas(model, exchange)
+            local_params = independent_replicas(model, exchange)
         else:
-            parts = rank_local(model, exchange, "bias", samples="own")
+            local_params = rank_local(model, exchange, "bias", samples="own")
         model.bias.grad = torch.full_like(model.bias, torch.inf)
-        assert not parts.clip_grad_norm_(model.parameters(), 1.0).isfinite()
+        assert not local_params.clip_grad_norm_(model.parameters(), 1.0).isfinite()
         with pytest.raises(RuntimeError, match="non-finite"):
-            parts.clip_grad_norm_(model.parameters(), 1.0, error_if_nonfinite=True)
+            local_params.clip_grad_norm_(model.parameters(), 1.0, error_if_nonfinite=True)
 
     simulate(2, program)
 

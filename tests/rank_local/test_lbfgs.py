@@ -1,6 +1,6 @@
-"""L-BFGS is refused with parts, and the guide's alternative equals one process.
+"""L-BFGS is rejected with rank_local, and the guide's alternative equals one process.
 
-test_parts_trainer.py has the refusal under a Trainer.
+test_trainer.py checks the error under a Trainer.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from tests.support.lightning_runners import make_runtime
 
 pytestmark = pytest.mark.slow
 
-REFUSAL = "LBFGS needs the same parameters on all ranks"
+REJECTION = "LBFGS needs the same parameters on all ranks"
 
 
 def make_model() -> nn.Module:
@@ -33,25 +33,27 @@ def make_model() -> nn.Module:
 
 
 @pytest.mark.ranks(2)
-def test_fabric_refuses_it_in_setup() -> None:
+def test_fabric_rejects_it_in_setup() -> None:
     fabric = make_runtime("Fabric", strategy=RankLocalStrategy())
     fabric.launch()
     model = make_model()
     rank_local(model, Exchange(Ring, FabricAdapter(fabric)), "2", samples="split")
-    with pytest.raises(ContextError, match=REFUSAL):
+    with pytest.raises(ContextError, match=REJECTION):
         fabric.setup(model, LBFGS(model.parameters()))
 
 
 @pytest.mark.ranks(2)
-def test_plain_loop_refuses_to_save_it(tmp_path: Path) -> None:
+def test_plain_loop_rejects_to_save_it(tmp_path: Path) -> None:
     model = make_model()
-    parts = rank_local(model, Exchange(Ring, RawDDPAdapter()), "0", "2", samples="split")
-    with pytest.raises(ContextError, match=REFUSAL):
-        parts.save(tmp_path / "last.ckpt", {"model": model, "optimizer": LBFGS(model.parameters())})
+    local_params = rank_local(model, Exchange(Ring, RawDDPAdapter()), "0", "2", samples="split")
+    with pytest.raises(ContextError, match=REJECTION):
+        local_params.save(
+            tmp_path / "last.ckpt", {"model": model, "optimizer": LBFGS(model.parameters())}
+        )
 
 
 @pytest.mark.ranks(2, 3)
-def test_documented_step_equals_one_process() -> None:
+def test_documented_step_equals_single_process() -> None:
     exchange = Exchange(Ring, RawDDPAdapter())
     model = make_model()
     whole = deepcopy(model)

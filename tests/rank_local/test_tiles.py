@@ -27,10 +27,10 @@ from tests.support.rank_local_jobs import (
     Stages,
     adam,
     assert_same,
+    library_warnings,
     linear,
     loader,
     make_trainer,
-    own_warnings,
     random,
 )
 
@@ -53,7 +53,7 @@ class Buffered(pl.LightningModule):
 
 
 def warnings_of_fit(module: pl.LightningModule, rank: int, **options: Any) -> list[str]:
-    with own_warnings() as messages:
+    with library_warnings() as messages:
         make_trainer(**options).fit(module, loader(rank))
     return messages
 
@@ -154,7 +154,7 @@ def test_large_masks_differ_by_their_order_or_by_one_cell(dtype: torch.dtype) ->
 
 @pytest.mark.slow
 @pytest.mark.ranks(2, timeout=100)
-def test_summed_loss_of_a_pipeline_matches_one_process(rank: int) -> None:
+def test_summed_loss_of_a_pipeline_matches_single_process(rank: int) -> None:
     class Summed(Stages):
         def loss(self, model: Any, x: Tensor, exchange: Exchange) -> Tensor:
             loss = self.last_loss(model, x, exchange)
@@ -166,7 +166,7 @@ def test_summed_loss_of_a_pipeline_matches_one_process(rank: int) -> None:
 
 
 @pytest.mark.parametrize("replicas", [1, 2])
-def test_summed_loss_of_tiles_matches_one_process(replicas: int) -> None:
+def test_summed_loss_of_tiles_matches_single_process(replicas: int) -> None:
     """Of three tiles, the first has no sensors, but its cells reach those of the second."""
 
     def program(adapter: Any, follows_advice: bool) -> Any:
@@ -200,7 +200,7 @@ def test_several_dims_name_a_dtensor(dims: Any) -> None:
 
 @pytest.mark.slow
 @pytest.mark.ranks(4, timeout=100)
-def test_dtensor_that_is_tiled_in_two_dimensions_matches_one_process() -> None:
+def test_dtensor_that_is_tiled_in_two_dimensions_matches_single_process() -> None:
     whole = random(0, 3, 5)
     mesh = init_device_mesh("cpu", (2, 2))
     speed: Any = nn.Parameter(distribute_tensor(whole, mesh, [Shard(0), Shard(1)]))

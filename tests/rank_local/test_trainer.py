@@ -47,10 +47,10 @@ from tests.support.rank_local_jobs import (
     check_life_cycle,
     clipped_reference,
     jobs_for,
+    library_warnings,
     linear,
     loader,
     make_trainer,
-    own_warnings,
 )
 from tests.support.releases import (
     MixedPrecision,
@@ -64,7 +64,7 @@ pytestmark = pytest.mark.filterwarnings("ignore:::lightning", "ignore:::pytorch_
 
 @pytest.mark.sample("ranks=2")
 @pytest.mark.ranks(1, 2, 3, 4, timeout=200)
-def test_life_cycle_matches_one_process(rank: int, world_size: int, tmp_path: Path) -> None:
+def test_life_cycle_matches_single_process(rank: int, world_size: int, tmp_path: Path) -> None:
     for job in jobs_for(world_size):
         check_life_cycle(job, rank, world_size, tmp_path)
 
@@ -177,8 +177,8 @@ def test_weight_averaging_survives_a_checkpoint(rank: int, tmp_path: Path) -> No
     path = tmp_path / "ema.ckpt"
     saver = callbacks.LambdaCallback(on_train_epoch_end=lambda t, _: t.save_checkpoint(path))
     trainer = make_trainer(callbacks=[callbacks.EMAWeightAveraging(decay=0.5), saver])
-    trainer.fit(Module(job, part=(rank, 2)), loader(rank))
-    module = Module(job, part=(rank, 2))
+    trainer.fit(Module(job, shard=(rank, 2)), loader(rank))
+    module = Module(job, shard=(rank, 2))
     trainer = make_trainer(max_epochs=2, callbacks=[callbacks.EMAWeightAveraging(decay=0.5)])
     trainer.fit(module, loader(rank), ckpt_path=path)
     expected = Reference(job, 2)
@@ -221,7 +221,9 @@ each_averager = pytest.mark.parametrize(
 @pytest.mark.slow
 @each_averager
 @pytest.mark.ranks(2, timeout=100)
-def test_weight_averaging_refuses_parts_that_are_built_in_setup(rank: int, averager: str) -> None:
+def test_weight_averaging_rejects_rank_local_parameters_that_are_built_in_setup(
+    rank: int, averager: str
+) -> None:
     trainer = make_trainer(callbacks=[AVERAGERS[averager]()])
     with pytest.raises(ContextError, match="has copied the model before all its parts were built"):
         trainer.fit(BuiltInSetup(JOBS["classes"]), loader(rank))
@@ -231,9 +233,9 @@ def test_weight_averaging_refuses_parts_that_are_built_in_setup(rank: int, avera
 @each_averager
 @pytest.mark.ranks(2, timeout=200)
 @needs_trusted_checkpoints
-def test_averages_of_the_parts_are_resumed(rank: int, tmp_path: Path, averager: str) -> None:
+def test_averages_of_the_shards_are_resumed(rank: int, tmp_path: Path, averager: str) -> None:
     def fit(epochs: int, **options: Any) -> dict[str, Tensor]:
-        module = Module(JOBS["classes"], part=(rank, 2))
+        module = Module(JOBS["classes"], shard=(rank, 2))
         if averager == "ema":
             module = MarkedInConfigureModel(JOBS["classes"], marked=False)
         saver = callbacks.ModelCheckpoint(tmp_path, "{epoch}", save_top_k=-1)
@@ -250,7 +252,7 @@ def test_averages_of_the_parts_are_resumed(rank: int, tmp_path: Path, averager: 
 @needs_weight_averaging
 def test_average_on_a_mesh_in_bf16_with_clipping_and_a_resume(rank: int, tmp_path: Path) -> None:
     def fit(hooks: list[Any], epochs: int, **options: Any) -> Module:
-        module = Module(FloatExperts(), part=(rank, 4))
+        module = Module(FloatExperts(), shard=(rank, 4))
         settings = {"precision": "bf16-mixed", "max_epochs": epochs, **CLIPPED}
         make_trainer(callbacks=hooks, **settings).fit(module, loader(rank), **options)
         return module
@@ -264,7 +266,7 @@ def test_average_on_a_mesh_in_bf16_with_clipping_and_a_resume(rank: int, tmp_pat
 
 
 class WrapsLate(Module):
-    """Renames its part in the strategy's ``setup``, as ``torch.compile`` would."""
+    """Renames its expert in the strategy's ``setup``, as ``torch.compile`` would."""
 
     def configure_optimizers(self) -> Any:
         self.expert: nn.Module = nn.Sequential(self.expert)
@@ -275,8 +277,8 @@ class WrapsLate(Module):
 @pytest.mark.ranks(1)
 @needs_weight_averaging
 def test_average_survives_the_renaming_of_tensors() -> None:
-    plain = Module(EXPERTS, part=(0, 1))
-    wrapped = WrapsLate(EXPERTS, part=(0, 1))
+    plain = Module(EXPERTS, shard=(0, 1))
+    wrapped = WrapsLate(EXPERTS, shard=(0, 1))
     for module in (plain, wrapped):
         make_trainer(callbacks=[AVERAGERS["ema"]()]).fit(module, loader(0))
     assert_same(list(wrapped.parameters()), list(plain.parameters()))
@@ -298,18 +300,18 @@ def test_average_of_a_second_forked_fit_saves_its_own_weights(tmp_path: Path) ->
             **options,
         )
 
-    module = Spawned(SpawnedExperts(), part=(0, 2))
+    module = Spawned(SpawnedExperts(), shard=(0, 2))
     make(enable_checkpointing=False).fit(module)
-    first = module.state_dict()["expert.0.weight"]["by_part"]
+    first = module.state_dict()["expert.0.weight"]["by_shard"]
     make(callbacks=[AVERAGERS["ema"]()]).fit(module)
-    second = module.state_dict()["expert.0.weight"]["by_part"]
+    second = module.state_dict()["expert.0.weight"]["by_shard"]
     (path,) = tmp_path.glob("checkpoints/*.ckpt")
-    assert_same(torch.load(path)["state_dict"]["expert.0.weight"]["by_part"], second)
+    assert_same(torch.load(path)["state_dict"]["expert.0.weight"]["by_shard"], second)
     assert not torch.equal(first[1], second[1])
 
 
-def with_adjacency(job: Experts, part: tuple[int, int], adjacency: Tensor) -> Module:
-    module = Module(job, part=part)
+def with_adjacency(job: Experts, shard: tuple[int, int], adjacency: Tensor) -> Module:
+    module = Module(job, shard=shard)
     module.get_submodule("expert").register_buffer("adjacency", adjacency)
     return module
 
@@ -319,15 +321,15 @@ def with_adjacency(job: Experts, part: tuple[int, int], adjacency: Tensor) -> Mo
 @pytest.mark.filterwarnings("ignore:Sparse")
 @pytest.mark.filterwarnings("ignore:Validating sparse tensor")  # torch.load, on torch 2.16
 @pytest.mark.parametrize("layout", [torch.sparse_coo, torch.sparse_csr], ids=["coo", "csr"])
-def test_part_may_have_a_sparse_buffer(
+def test_shard_may_have_a_sparse_buffer(
     rank: int, world_size: int, tmp_path: Path, layout: torch.layout
 ) -> None:
-    part = (rank, world_size)
+    shard = (rank, world_size)
     adjacency = torch.eye(2 + rank).to_sparse(layout=layout)
     trainer = make_trainer()
-    trainer.fit(with_adjacency(EXPERTS, part, adjacency), loader(rank))
+    trainer.fit(with_adjacency(EXPERTS, shard, adjacency), loader(rank))
     trainer.save_checkpoint(tmp_path / "first.ckpt")
-    module = with_adjacency(EXPERTS, part, adjacency * 5)
+    module = with_adjacency(EXPERTS, shard, adjacency * 5)
     make_trainer(max_epochs=2).fit(module, loader(rank), ckpt_path=tmp_path / "first.ckpt")
     state = module.state_dict()
     assert_same(state.pop("expert.adjacency"), adjacency)
@@ -336,7 +338,7 @@ def test_part_may_have_a_sparse_buffer(
 
 @pytest.mark.slow
 @pytest.mark.ranks(4)
-def test_part_with_copies_refuses_a_sparse_buffer(rank: int) -> None:
+def test_shard_with_replicas_rejects_a_sparse_buffer(rank: int) -> None:
     module = with_adjacency(MeshExperts(), (rank, 4), torch.eye(2).to_sparse())
     with pytest.raises(ArgumentError, match="expected a dense tensor"):
         make_trainer().fit(module, loader(rank))
@@ -344,7 +346,7 @@ def test_part_with_copies_refuses_a_sparse_buffer(rank: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.ranks(2)
-def test_mark_follows_a_new_exchange_when_it_is_repeated(rank: int) -> None:
+def test_repeated_rank_local_call_uses_the_new_exchange(rank: int) -> None:
     module = Module(EXPERTS)
     module.exchange.close()
     module.exchange = Exchange(Ring, LightningAdapter(module))
@@ -444,7 +446,7 @@ def test_trainer_can_tune_and_then_run_a_module_that_is_not_marked(
 @pytest.mark.slow
 @pytest.mark.ranks(2, timeout=100)
 @pytest.mark.parametrize("hook", ["setup", "configure_model"])
-def test_exchange_and_mark_may_be_created_in_each_stage(hook: str, rank: int) -> None:
+def test_exchange_and_rank_local_may_be_set_up_in_each_stage(hook: str, rank: int) -> None:
     def create(self: Any, **_: object) -> None:
         Module.configure_model(self)
         self.exchange = Exchange(Ring, LightningAdapter(self), timeout=60)
@@ -471,12 +473,12 @@ class Thawing(Module):
 @pytest.mark.slow
 @pytest.mark.ranks(2, timeout=100)
 def test_parameters_that_are_unfrozen_later(rank: int) -> None:
-    module = Thawing(EXPERTS, part=(rank, 2))
+    module = Thawing(EXPERTS, shard=(rank, 2))
     module.get_submodule("expert").requires_grad_(False)
     make_trainer().fit(module, loader(rank))
     assert_same(module.state_dict(), Reference(EXPERTS, 2).fit().state(rank))
 
-    module = Thawing(EXPERTS, part=(rank, 2))
+    module = Thawing(EXPERTS, shard=(rank, 2))
     module.thawed = "trunk"
     module.get_submodule("trunk").requires_grad_(False)
     with pytest.raises(Exception, match=r"trunk\.\w+ was frozen when training started"):
@@ -486,7 +488,7 @@ def test_parameters_that_are_unfrozen_later(rank: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.ranks(2, timeout=100)
-def test_ranks_may_call_forward_unequally_often(rank: int) -> None:
+def test_ranks_may_call_forward_a_different_number_of_times(rank: int) -> None:
     class Uneven(Module):
         def forward(self, x: Tensor) -> Tensor:
             return x
@@ -498,12 +500,12 @@ def test_ranks_may_call_forward_unequally_often(rank: int) -> None:
 
 
 @pytest.mark.ranks(2, timeout=100)
-def test_buffer_that_a_part_registers_later_is_local(rank: int) -> None:
+def test_buffer_that_a_shard_registers_later_is_local(rank: int) -> None:
     class Pruning(Module):
         def on_train_start(self) -> None:
             self.get_submodule("expert").register_buffer("mask", torch.tensor(rank))
 
-    module = Pruning(EXPERTS, part=(rank, 2))
+    module = Pruning(EXPERTS, shard=(rank, 2))
     module.register_buffer("shared", torch.zeros(1))  # DDP then copies buffers in every step.
     make_trainer().fit(module, loader(rank))
     assert module.get_buffer("expert.mask") == rank
@@ -515,10 +517,10 @@ def test_tensors_that_differ_but_are_not_named_warn(rank: int) -> None:
         def on_train_start(self) -> None:
             self.get_parameter("teacher.bias").fill_(rank)
 
-    module = Teaching(EXPERTS, part=(rank, 2))
+    module = Teaching(EXPERTS, shard=(rank, 2))
     module.register_buffer("classes", torch.tensor(rank))
     module.teacher = linear(0).requires_grad_(False)
-    with own_warnings() as messages:
+    with library_warnings() as messages:
         make_trainer().fit(module, loader(rank))
     expected = ["the buffers classes differ", "differ between ranks (teacher.bias)"][: 2 - 2 * rank]
     assert all(text in message for text, message in zip(expected, messages, strict=True))
@@ -526,7 +528,7 @@ def test_tensors_that_differ_but_are_not_named_warn(rank: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.ranks(4, timeout=100)
-def test_copies_are_averaged_after_a_backward_pass_that_lightning_does_not_see(rank: int) -> None:
+def test_replicas_are_averaged_after_a_backward_pass_that_lightning_does_not_see(rank: int) -> None:
     class Raw(Module):
         def training_step(self, x: Tensor) -> None:
             optimizer: Any = self.optimizers()
@@ -568,7 +570,7 @@ def test_second_backward_pass_in_a_hook_is_averaged(rank: int, world_size: int) 
 
 @pytest.mark.slow
 @pytest.mark.ranks(2, timeout=100)
-def test_parts_can_serve_another_model_after_the_run(rank: int) -> None:
+def test_another_model_can_reuse_rank_local_modules_after_the_run(rank: int) -> None:
     module = Module(EXPERTS)
     make_trainer().fit(module, loader(rank))
     bias = module.get_parameter("expert.0.bias")
@@ -579,7 +581,7 @@ def test_parts_can_serve_another_model_after_the_run(rank: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.ranks(2, timeout=100)
-def test_own_loop_after_fit_needs_the_mark_again(rank: int) -> None:
+def test_own_loop_after_fit_needs_rank_local_again(rank: int) -> None:
     class Callable(Module):
         forward = Module.training_step
 
@@ -601,7 +603,7 @@ def test_own_loop_after_fit_needs_the_mark_again(rank: int) -> None:
 @pytest.mark.slow
 @pytest.mark.ranks(2, timeout=100)
 def test_trained_replicas_are_not_synchronized_again(rank: int) -> None:
-    module = Module(JOBS["gossip"], marked=False, part=(rank, 2))
+    module = Module(JOBS["gossip"], marked=False, shard=(rank, 2))
     independent_replicas(module, module.exchange, init_sync=True)
     make_trainer().fit(module, loader(rank))
     best = {key: x.clone() for key, x in module.state_dict().items()}
@@ -617,7 +619,7 @@ def test_clipping_by_one_ranks_norm_warns(rank: int) -> None:
         def on_before_optimizer_step(self, _optimizer: object) -> None:
             nn.utils.clip_grad_norm_(self.parameters(), CLIP)
 
-    with own_warnings() as messages:
+    with library_warnings() as messages:
         make_trainer(max_epochs=3).fit(Clipping(EXPERTS), loader(rank))
     # One comes early, and one at the end.
     assert len(messages) == (2 if rank == 0 else 0)
@@ -637,7 +639,7 @@ def test_pipeline_whose_loss_is_on_one_rank_warns(
                 return loss
             return x.new_ones(()) if placeholder == "constant" else 0 * loss
 
-    with own_warnings() as messages:
+    with library_warnings() as messages:
         make_trainer().fit(Module(LastLoss()), loader(rank))
     assert len(messages) == (rank < world_size - 1)
     assert all("exchange.all_reduce(own_loss)" in message for message in messages)
@@ -647,14 +649,14 @@ def test_pipeline_whose_loss_is_on_one_rank_warns(
 @pytest.mark.ranks(2, timeout=100)
 def test_initial_weights_of_replicas(rank: int, tmp_path: Path) -> None:
     def start(init_sync: bool | None, ckpt_path: Path | None = None) -> tuple[Any, Tensor]:
-        module = Module(JOBS["gossip"], marked=False, part=(rank, 2))
+        module = Module(JOBS["gossip"], marked=False, shard=(rank, 2))
         independent_replicas(module, module.exchange, init_sync=init_sync)
         trainer = make_trainer()
         trainer.validate(module, loader(rank), ckpt_path=ckpt_path)
         return trainer, module.get_parameter("net.0.bias")
 
     torch.manual_seed(2**40 + rank)  # An unseeded process has such a seed.
-    with own_warnings() as messages:
+    with library_warnings() as messages:
         trainer, bias = start(None)
     assert_same(bias, linear(rank).bias)
     assert len(messages) == (rank == 0)
@@ -669,14 +671,14 @@ def test_initial_weights_of_replicas(rank: int, tmp_path: Path) -> None:
 
 @pytest.mark.ranks(2, timeout=100)
 @pytest.mark.filterwarnings("ignore:fit. the ranks have the same seed")
-def test_gossip_without_the_mark_raises(rank: int) -> None:
+def test_gossip_without_rank_local_raises(rank: int) -> None:
     with pytest.raises(Exception, match=r"DDP averages .* call independent_replicas"):
         make_trainer().fit(Module(JOBS["gossip"], marked=False), loader(rank))
 
 
 @pytest.mark.ranks(2, timeout=100)
 @pytest.mark.filterwarnings("ignore:fit. the ranks have the same seed")
-def test_refusals(rank: int) -> None:
+def test_rejections(rank: int) -> None:
     def fit(module: Any, **options: Any) -> None:
         make_trainer(**options).fit(module, loader(rank))
 
@@ -692,7 +694,7 @@ def test_refusals(rank: int) -> None:
         fit(module)
     with pytest.raises(ArgumentError, match="pass all names in one call"):
         rank_local(module, module.exchange, "expert", samples="split")
-    module = Module(EXPERTS, part=(rank, 2))
+    module = Module(EXPERTS, shard=(rank, 2))
     module.add_module(f"forgotten{rank}", linear(0))
     with pytest.raises(
         ExchangeMismatch, match=r"only some ranks have forgotten0\.bias of shape \(3,\)"
@@ -713,7 +715,7 @@ def test_refusals(rank: int) -> None:
 @pytest.mark.slow
 @needs_model_parallel
 @pytest.mark.ranks(2)
-def test_model_parallel_strategy_is_refused(rank: int) -> None:
+def test_model_parallel_strategy_is_rejected(rank: int) -> None:
     strategy = strategies.ModelParallelStrategy(data_parallel_size=2, tensor_parallel_size=1)
     with pytest.raises(ContextError, match=r"ModelParallelStrategy would wrap.*DTensors"):
         make_trainer(strategy=strategy).fit(Module(EXPERTS), loader(rank))
@@ -721,11 +723,11 @@ def test_model_parallel_strategy_is_refused(rank: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["FSDPStrategy", "DeepSpeedStrategy", "XLAStrategy"])
-def test_strategies_that_need_other_hardware_are_not_taken_for_ddp(kind: str) -> None:
+def test_strategies_that_need_other_hardware_are_not_mistaken_for_ddp(kind: str) -> None:
     assert not is_plain_ddp(object.__new__(getattr(strategies, kind)))
 
 
-def check_main_process(start_method: Any, job: Experts, part: Any, folder: Path) -> None:
+def check_main_process(start_method: Any, job: Experts, shard: Any, folder: Path) -> None:
     def make(devices: int = 2) -> pl.Trainer:
         return pl.Trainer(
             accelerator="cpu",
@@ -739,16 +741,16 @@ def check_main_process(start_method: Any, job: Experts, part: Any, folder: Path)
             enable_progress_bar=False,
         )
 
-    module = Spawned(job, part=part)
+    module = Spawned(job, shard=shard)
     trainer = make()
     trainer.fit(module)
     path = folder / f"{type(job).__name__}.ckpt"
     trainer.save_checkpoint(path)
     results = [trainer.test(module)]
     if start_method == "fork":
-        results.append(trainer.test(Spawned(job, part=part), ckpt_path="best"))
-        results.append(make().test(Spawned(job, part=part), ckpt_path=path))
-    if start_method == "fork" and part is not None:
+        results.append(trainer.test(Spawned(job, shard=shard), ckpt_path="best"))
+        results.append(make().test(Spawned(job, shard=shard), ckpt_path=path))
+    if start_method == "fork" and shard is not None:
         with pytest.raises(Exception, match="each of 2 parts, but this run has 3"):
             make(3).test(module)
         with pytest.raises(Exception, match="cannot run the model by itself"):
@@ -756,7 +758,7 @@ def check_main_process(start_method: Any, job: Experts, part: Any, folder: Path)
         results.append(make().test(module))
         with torch.no_grad():
             module.get_parameter("expert.0.bias").zero_()
-        assert not module.state_dict()["expert.0.bias"]["by_part"][0].any()
+        assert not module.state_dict()["expert.0.bias"]["by_shard"][0].any()
     expected = Reference(job, 2).fit()  # A fork cannot follow a backward pass.
     for (result,) in results:
         assert result["loss"] == pytest.approx(expected.test_loss().item(), abs=1e-12)
@@ -770,7 +772,7 @@ def check_main_process(start_method: Any, job: Experts, part: Any, folder: Path)
 @pytest.mark.slow
 @pytest.mark.ranks(1, backend=None, timeout=280)
 @pytest.mark.parametrize("job", ["experts", "stages"])
-def test_forked_ranks_return_all_parts_to_the_main_process(job: str, tmp_path: Path) -> None:
+def test_forked_ranks_return_all_shards_to_the_main_process(job: str, tmp_path: Path) -> None:
     """The stages are created in the ranks, so the main process has no attribute for them."""
     if job == "experts":
         check_main_process("fork", SpawnedExperts(), (0, 2), tmp_path)
@@ -830,7 +832,7 @@ def test_trained_module_may_teach_another_but_not_be_inside_it() -> None:
 
 @pytest.mark.slow
 @pytest.mark.ranks(1, backend=None, timeout=100)
-def test_forked_ranks_refuse_a_mark_that_the_main_process_lacks() -> None:
+def test_forked_ranks_reject_rank_local_unless_the_main_process_called_it() -> None:
     class Late(Spawned):
         def setup(self, stage: str) -> None:  # noqa: ARG002
             rank_local(self, self.exchange, "expert", samples="split")
@@ -847,5 +849,5 @@ def test_forked_ranks_refuse_a_mark_that_the_main_process_lacks() -> None:
 
 @pytest.mark.matrix
 @pytest.mark.ranks(1, backend=None, timeout=280)
-def test_spawned_ranks_return_all_parts_to_the_main_process(tmp_path: Path) -> None:
+def test_spawned_ranks_return_all_shards_to_the_main_process(tmp_path: Path) -> None:
     check_main_process("spawn", SpawnedExperts(), (0, 2), tmp_path)

@@ -43,7 +43,7 @@ class PreemptibleHooks(nn.Module):
         self,
         *,
         rows: int = SMALL,
-        has_parts: bool = False,
+        has_rank_local: bool = False,
         is_manual: bool = False,
         has_adapter: bool = True,
     ) -> None:
@@ -61,7 +61,7 @@ class PreemptibleHooks(nn.Module):
         if has_adapter:
             self.exchange = Exchange(Ring, LightningAdapter(self))  # type: ignore[arg-type]
             self.shift = self.exchange.shift
-        if has_parts:
+        if has_rank_local:
             rank_local(self, self.exchange, "expert", samples="own")
 
     def compute_loss(self, seed: int) -> Tensor:
@@ -113,7 +113,7 @@ class Preemptible(PreemptibleHooks, pl.LightningModule):
 
 
 def strategy_for(model: nn.Module) -> RankLocalStrategy | str:
-    return RankLocalStrategy() if hasattr(model, "local_parts") else "ddp"
+    return RankLocalStrategy() if hasattr(model, "rank_local_parameters") else "ddp"
 
 
 def loader(batches: int = BATCHES, **options: Any) -> DataLoader[Tensor]:

@@ -74,7 +74,7 @@ def make_fabric(namespace: str = "lightning.pytorch", **options: Any) -> Any:
 
 
 @contextmanager
-def own_warnings() -> Iterator[list[str]]:
+def library_warnings() -> Iterator[list[str]]:
     """Collect the messages of this library's warnings, which are complete after the block."""
     messages: list[str] = []
     with warnings.catch_warnings(record=True) as caught:
@@ -244,7 +244,7 @@ def jobs_for(size: int) -> list[Experts]:
 
 
 class Reference:
-    """All ranks' parts in one process, trained by plain torch."""
+    """All ranks' shards in one process, trained by plain torch."""
 
     def __init__(
         self, job: Experts, size: int, *, clip: float | None = None, accumulate: int = 1
@@ -307,15 +307,15 @@ class _Hooks:
     """Runs a job under a Trainer. ``job.mark`` is the only line that concerns the feature."""
 
     def __init__(
-        self: Any, job: Experts, *, marked: bool = True, part: tuple[int, int] | None = None
+        self: Any, job: Experts, *, marked: bool = True, shard: tuple[int, int] | None = None
     ) -> None:
         super().__init__()
         self.job = job
         self.exchange = Exchange(job.topology, LightningAdapter(self), timeout=60)
         if marked:
             job.mark(self, self.exchange)
-        if part is not None:
-            job.build(self, *part)
+        if shard is not None:
+            job.build(self, *shard)
 
     def configure_model(self: Any) -> None:
         if not list(self.children()):

@@ -118,7 +118,7 @@ def test_the_error_of_ddp_for_a_reentrant_checkpoint() -> None:
 def test_the_sharded_optimizer() -> None:
     from torch.distributed.optim import ZeroRedundancyOptimizer
 
-    user = "_rank_local.state:PartsState.check_optimizers"
+    user = "_rank_local.state:RankLocalState.check_optimizers"
     check("consolidate_state_dict", dir(ZeroRedundancyOptimizer), user)
 
 

@@ -15,7 +15,7 @@ from torch import nn
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring, gather_samples
-from collectives._rank_local.provenance import NOTE
+from collectives._rank_local.provenance import PROVENANCE_KEY
 from tests.support.samples import Pair, on_ranks
 
 OPERATIONS: dict[str, Callable[[Any, Any], Any]] = {
@@ -104,7 +104,7 @@ def test_ranks_may_differ_in_local_notes_and_in_activations() -> None:
     def _(ring: Exchange) -> None:
         model = nn.Sequential(nn.LayerNorm(5), *[nn.ReLU()] * ring.rank)
         state: Any = model.state_dict()
-        state._metadata[""][NOTE] = (ring.rank, 2)
+        state._metadata[""][PROVENANCE_KEY] = (ring.rank, 2)
         model.load_state_dict(state, assign=ring.rank == 0)
         assert ring.all_reduce(state, "mean")._metadata[""] == {"version": 1}
 
