@@ -121,21 +121,21 @@ class ZigzagRingAttention(torch.autograd.Function):
         """Attend to each block, and merge the results in float32."""
         flash_attention = aten._scaled_dot_product_flash_attention
         blocks = _pass_around(torch.stack([key, value]))
-        own_block = next(blocks)
-        part, lse, *_, seed, offset, _ = flash_attention(query, key, value, is_causal=True)
-        output: Tensor = part.float()
+        local_block = next(blocks)
+        block_output, lse, *_, seed, offset, _ = flash_attention(query, key, value, is_causal=True)
+        output: Tensor = block_output.float()
 
         for hop, block in enumerate(blocks, start=1):
             rows, columns = _visible_tokens(hop, query.size(2))
             visible = block[..., columns, :].unbind()
-            part, part_lse, *_ = flash_attention(query[:, :, rows], *visible)
+            block_output, block_lse, *_ = flash_attention(query[:, :, rows], *visible)
             lse_so_far = lse[:, :, rows]
-            weight = torch.sigmoid(part_lse - lse_so_far)
-            output[:, :, rows].lerp_(part.float(), weight[..., None])
-            torch.logaddexp(lse_so_far, part_lse, out=lse_so_far)
+            weight = torch.sigmoid(block_lse - lse_so_far)
+            output[:, :, rows].lerp_(block_output.float(), weight[..., None])
+            torch.logaddexp(lse_so_far, block_lse, out=lse_so_far)
 
         output = output.to(query.dtype)
-        ctx.save_for_backward(query, own_block, output, lse, seed, offset)
+        ctx.save_for_backward(query, local_block, output, lse, seed, offset)
         return output
 
     @staticmethod
@@ -147,7 +147,7 @@ class ZigzagRingAttention(torch.autograd.Function):
             rows, columns = _visible_tokens(hop, query.size(2))
             queries = query[:, :, rows]
             keys, values = block[..., columns, :].unbind()
-            parts: Sequence[Tensor] = aten._scaled_dot_product_flash_attention_backward(
+            grads: Sequence[Tensor] = aten._scaled_dot_product_flash_attention_backward(
                 grad[:, :, rows],
                 queries,
                 keys,
@@ -163,12 +163,12 @@ class ZigzagRingAttention(torch.autograd.Function):
                 philox_seed=seed,
                 philox_offset=offset,
             )
-            return parts
+            return grads
 
         wait = _start_rotation([block])
-        query_part, *block_parts = gradients(0, block)
-        grad_query = query_part.float()
-        sums = torch.stack(block_parts).float()
+        block_grad_query, *block_grads = gradients(0, block)
+        grad_query = block_grad_query.float()
+        sums = torch.stack(block_grads).float()
         upcoming = wait()
 
         size = dist.get_world_size()
@@ -177,11 +177,11 @@ class ZigzagRingAttention(torch.autograd.Function):
             # One call of NCCL carries this block and the gradients of the previous block.
             wait = _start_rotation([sums, block] if hop < size - 1 else [sums])
             rows, columns = _visible_tokens(hop, query.size(2))
-            query_part, *block_parts = gradients(hop, block)
-            grad_query[:, :, rows].add_(query_part)
+            block_grad_query, *block_grads = gradients(hop, block)
+            grad_query[:, :, rows].add_(block_grad_query)
             sums, *upcoming = wait()
-            for total, part in zip(sums.unbind(), block_parts, strict=True):
-                total[:, :, columns].add_(part)
+            for total, block_grad in zip(sums.unbind(), block_grads, strict=True):
+                total[:, :, columns].add_(block_grad)
 
         (sums,) = _start_rotation([sums])()
         return grad_query.to(query.dtype), *sums.to(query.dtype).unbind()
@@ -414,19 +414,19 @@ class AllGather(torch.autograd.Function):
 _gather_with_grad: Callable[[Tensor], Tensor] = AllGather.apply
 
 
-def _own_labels(image: Tensor) -> Tensor:
+def _local_labels(image: Tensor) -> Tensor:
     first = dist.get_rank() * len(image)
     return torch.arange(first, first + len(image), device=image.device)
 
 
 def infonce_loss(image: Tensor, text: Tensor, scale: Tensor) -> Tensor:
     """Compute the cross-entropy of the local images against the texts of all ranks."""
-    return cross_entropy(scale * image @ _gather_with_grad(text).T, _own_labels(image))
+    return cross_entropy(scale * image @ _gather_with_grad(text).T, _local_labels(image))
 
 
 def clip_loss(image: Tensor, text: Tensor, scale: Tensor) -> Tensor:
     """Compute open_clip's loss with ``local_loss=True, gather_with_grad=True``, in one gather."""
-    labels = _own_labels(image)
+    labels = _local_labels(image)
     images, texts = _gather_with_grad(torch.cat([image, text], dim=1)).chunk(2, dim=1)
     image_loss = cross_entropy(scale * image @ texts.T, labels)
     text_loss = cross_entropy(scale * text @ images.T, labels)
@@ -438,7 +438,7 @@ def clip_loss_with_shared_logits(image: Tensor, text: Tensor, scale: Tensor) -> 
 
     The logits of a text are a column of the images' logits, of which each rank has some rows.
     """
-    labels = _own_labels(image)
+    labels = _local_labels(image)
     logits = (scale * image @ _gather_with_grad(text).T).float()
     lse_by_rank = _gather_with_grad(logits.logsumexp(0, keepdim=True))
     positives = logits.diagonal(dist.get_rank() * len(image))

@@ -50,7 +50,7 @@ def other_rank() -> int:
     return 1 - dist.get_rank()
 
 
-def start_trade(outgoing: Tensor, incoming: Tensor) -> list[dist.Work]:
+def start_swap(outgoing: Tensor, incoming: Tensor) -> list[dist.Work]:
     """Start to send a tensor to the peer, and to receive the peer's tensor."""
     peer = other_rank()
     return post(sends=[(peer, outgoing.contiguous())], receives=[(peer, incoming)])
@@ -62,7 +62,7 @@ def swap(to_left: Tensor, to_right: Tensor, out: Tensor | None = None) -> Pair:
         out = to_left.new_empty(2, *to_left.shape)
     from_left, from_right = out.unbind()
     if to_left.nbytes <= _MAX_PACKED_BYTES:
-        wait_for(start_trade(torch.stack([to_right, to_left]), out))
+        wait_for(start_swap(torch.stack([to_right, to_left]), out))
     else:
         peer = other_rank()
         sends = [(peer, to_right.contiguous()), (peer, to_left.contiguous())]
@@ -84,41 +84,41 @@ class Swap(torch.autograd.Function):
         return swap(to_left, to_right)
 
 
-def _own_and_other_half(x: Tensor) -> Pair:
+def _local_and_remote_half(x: Tensor) -> Pair:
     halves = x.chunk(2)
     rank = dist.get_rank()
     return halves[rank], halves[1 - rank]
 
 
-def _trade_and_concatenate(kept: Tensor, sent: Tensor) -> Tensor:
+def _swap_and_concatenate(kept: Tensor, sent: Tensor) -> Tensor:
     result = kept.new_empty(2 * len(kept), *kept.shape[1:])
-    own, other = _own_and_other_half(result)
-    works = start_trade(sent, other)
+    own, other = _local_and_remote_half(result)
+    works = start_swap(sent, other)
     own.copy_(kept)
     wait_for(works)
     return result
 
 
-def _trade_and_add(kept: Tensor, sent: Tensor) -> Tensor:
+def _swap_and_add(kept: Tensor, sent: Tensor) -> Tensor:
     result = kept.new_empty(kept.shape)
-    wait_for(start_trade(sent, result))
+    wait_for(start_swap(sent, result))
     return result.add_(kept)
 
 
 def _all_gather(x: Tensor) -> Tensor:
-    return _trade_and_concatenate(x, x)
+    return _swap_and_concatenate(x, x)
 
 
 def _all_to_all(x: Tensor) -> Tensor:
-    return _trade_and_concatenate(*_own_and_other_half(x))
+    return _swap_and_concatenate(*_local_and_remote_half(x))
 
 
 def _all_reduce(x: Tensor) -> Tensor:
-    return _trade_and_add(x, x)
+    return _swap_and_add(x, x)
 
 
 def _reduce_scatter(x: Tensor) -> Tensor:
-    return _trade_and_add(*_own_and_other_half(x))
+    return _swap_and_add(*_local_and_remote_half(x))
 
 
 all_gather = differentiable(_all_gather, adjoint=_reduce_scatter)

@@ -14,19 +14,19 @@ from .messages import all_gather, peers, post, wait_for
 
 def _gradients(ctx: FunctionContext, factor: Tensor) -> tuple[Tensor, ...]:
     """Return the gradients of image, text and scale. Those for the peers travel meanwhile."""
-    slopes, image, texts, scale = ctx.saved_tensors
+    grad_logits, image, texts, scale = ctx.saved_tensors
     scaled = image * (scale * factor)
-    blocks = slopes.T.chunk(dist.get_world_size())
+    blocks = grad_logits.T.chunk(dist.get_world_size())
     receives = [(peer, torch.empty_like(image)) for peer in peers()]
     works = post(receives=receives)
     works += post(sends=[(peer, blocks[peer] @ scaled) for peer in peers()])
     grad_text = blocks[dist.get_rank()] @ scaled
-    grad_image = slopes @ texts
+    grad_image = grad_logits @ texts
     grad_scale = grad_image.flatten().dot(image.flatten()) * factor
     grad_image.mul_(scale * factor)
     wait_for(works)
-    for _, part in receives:
-        grad_text.add_(part)
+    for _, chunk in receives:
+        grad_text.add_(chunk)
     return grad_image, grad_text, grad_scale
 
 
@@ -38,16 +38,16 @@ class _Clip(torch.autograd.Function):
         texts = all_gather(text)
         logits = scale * image @ texts.T
         positives = logits.diagonal(first).clone()
-        # The slopes become the derivatives of both cross-entropies with respect to the logits.
-        slopes = logits.softmax(1)
-        row_lse = logits.amax(1) - slopes.amax(1).log()
+        # Build the gradient of both cross-entropies with respect to the logits in place.
+        grad_logits = logits.softmax(1)
+        row_lse = logits.amax(1) - grad_logits.amax(1).log()
         # The logits of a text are a column, of which each rank has some rows.
         peaks = logits.amax(0, keepdim=True)
         weights = logits.sub_(peaks).exp_()
         column_lse = all_gather(weights.sum(0).log() + peaks).logsumexp(0)
-        slopes.addcmul_(weights, (peaks - column_lse).exp())
-        slopes.diagonal(first).sub_(2)
-        ctx.save_for_backward(slopes, image, texts, scale)
+        grad_logits.addcmul_(weights, (peaks - column_lse).exp())
+        grad_logits.diagonal(first).sub_(2)
+        ctx.save_for_backward(grad_logits, image, texts, scale)
         return ((row_lse + column_lse[first : first + count]) / 2 - positives).mean()
 
     @staticmethod

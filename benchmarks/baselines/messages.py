@@ -41,20 +41,20 @@ def all_gather(x: Tensor, lengths: Sequence[int] | None = None, tag: int = 0) ->
     """Concatenate the tensors of all ranks. Their lengths are equal by default."""
     lengths = lengths or [len(x)] * dist.get_world_size()
     result = x.new_empty(sum(lengths), *x.shape[1:])
-    parts = result.split_with_sizes(lengths)
-    receives = [(peer, parts[peer]) for peer in peers()]
+    chunks = result.split_with_sizes(lengths)
+    receives = [(peer, chunks[peer]) for peer in peers()]
     works = post(sends=[(peer, x) for peer, _ in receives], receives=receives, tag=tag)
-    parts[dist.get_rank()].copy_(x)
+    chunks[dist.get_rank()].copy_(x)
     wait_for(works)
     return result
 
 
 def reduce_scatter(x: Tensor) -> Tensor:
     """Return this rank's rows of the sum over all ranks."""
-    parts = x.chunk(dist.get_world_size())
-    total = parts[dist.get_rank()]
+    chunks = x.chunk(dist.get_world_size())
+    total = chunks[dist.get_rank()]
     receives = [(peer, total.new_empty(total.shape)) for peer in peers()]
-    wait_for(post(sends=[(peer, parts[peer]) for peer, _ in receives], receives=receives))
+    wait_for(post(sends=[(peer, chunks[peer]) for peer, _ in receives], receives=receives))
     for _, received in receives:
         total = received.add_(total)
     return total

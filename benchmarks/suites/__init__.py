@@ -1,1 +1,1 @@
-"""The benchmarks. Each one has a ``report()`` function that returns Markdown."""
+"""The benchmark suites. Each one has a ``report()`` function that returns Markdown."""

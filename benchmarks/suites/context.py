@@ -186,7 +186,7 @@ def _make_model() -> LlamaForCausalLM:
     return model
 
 
-def _own_loss(model: nn.Module, tokens: Tensor) -> Tensor:
+def _builtin_loss(model: nn.Module, tokens: Tensor) -> Tensor:
     loss: Tensor = model(input_ids=tokens, labels=tokens).loss
     return loss
 
@@ -201,13 +201,13 @@ def _chunked_loss(model: LlamaForCausalLM, tokens: Tensor) -> Tensor:
 def _measure_step(job: Job) -> Cost:
     model = _make_model()
     if job.method == "plain":
-        loss = partial(_own_loss, model)
+        loss = partial(_builtin_loss, model)
     elif job.method == "chunked":
         loss = partial(_chunked_loss, model)
     else:
         exchange = Exchange(Ring, RawDDPAdapter())
         context_parallel(model, exchange, method=job.method, fused_loss=True)
-        loss = partial(_own_loss, DistributedDataParallel(model))
+        loss = partial(_builtin_loss, DistributedDataParallel(model))
 
     tokens = torch.randint(_sizes().model.vocab_size, (1, job.seq_len)).to(device())
     for _ in range(2):  # Allocate the gradients. DDP rebuilds its buckets in the second step.

@@ -30,7 +30,7 @@ def torch_all_gather(x: Tensor, group: dist.ProcessGroup) -> Tensor:
 
 
 def torch_reduce_scatter(x: Tensor, group: dist.ProcessGroup) -> Tensor:
-    """Return this rank's part of the sum."""
+    """Return this rank's chunk of the sum."""
     return wait(funcol.reduce_scatter_single(x, "sum", 0, group))
 
 
@@ -40,7 +40,7 @@ def torch_all_reduce(x: Tensor, group: dist.ProcessGroup) -> Tensor:
 
 
 def torch_all_to_all(x: Tensor, group: dist.ProcessGroup) -> Tensor:
-    """Send an equal part to each rank."""
+    """Send an equal-sized chunk to each rank."""
     return wait(funcol.all_to_all_single(x, None, None, group))
 
 

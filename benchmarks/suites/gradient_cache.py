@@ -52,9 +52,9 @@ def measure_step(tokens: int) -> Times:
             features = [in_chunks(embed, batch).requires_grad_() for batch in batches]
         gradients = torch.autograd.grad(info_nce(*features), features)
         for batch, gradient in zip(batches, gradients, strict=True):
-            parts = gradient.split(CHUNK_SIZE)
-            for chunk, part in zip(batch.split(CHUNK_SIZE), parts, strict=True):
-                embed(chunk).backward(part)
+            chunk_grads = gradient.split(CHUNK_SIZE)
+            for chunk, chunk_grad in zip(batch.split(CHUNK_SIZE), chunk_grads, strict=True):
+                embed(chunk).backward(chunk_grad)
 
     def step(encoder: Encoder) -> None:
         model.zero_grad()

@@ -64,10 +64,10 @@ def fold_halo(neighbors: Mapping[int, Peers], grad: Tensor) -> Tensor:
     """Add the gradients of the neighbors' halos to the rows that the halos came from."""
     grad = grad.clone()  # Autograd may pass the same tensor to other nodes.
     for dim, view in [(-1, grad), (-2, grad[..., 1:-1])]:
-        parts = swap_edges(view, dim, (0, -1), neighbors[dim])
-        for row, part in zip((1, -2), parts, strict=True):
-            if part is not None:
-                view.select(dim, row).add_(part)
+        edge_grads = swap_edges(view, dim, (0, -1), neighbors[dim])
+        for row, edge_grad in zip((1, -2), edge_grads, strict=True):
+            if edge_grad is not None:
+                view.select(dim, row).add_(edge_grad)
     return grad[..., 1:-1, 1:-1]
 
 

@@ -141,7 +141,7 @@ def count(step: Step) -> Counts:
 
 
 def warm_up(step: Step) -> list[torch.Tensor]:
-    """Reach the steady state, and return this rank's part of the step's results."""
+    """Reach the steady state, and return this rank's shard of the step's results."""
     step()  # The first step connects the ranks, and the first two fill caches.
     return [to_local(result.detach()) for result in step()]
 

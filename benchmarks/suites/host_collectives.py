@@ -104,7 +104,7 @@ def _reduce(group: ProcessGroup, op: dist.ReduceOp.RedOpType, x: Tensor) -> Tens
     return result
 
 
-def _trade(group: ProcessGroup, sent: list[int], received: list[int], x: Tensor) -> Tensor:
+def _swap_chunks(group: ProcessGroup, sent: list[int], received: list[int], x: Tensor) -> Tensor:
     result = x.new_empty(sum(received), COLUMNS)
     dist.all_to_all_single(result, x, received, sent, group=group)
     return result
@@ -159,8 +159,8 @@ def _maximum(group: ProcessGroup, _step: int) -> Steps:
 
 def _all_to_all(group: ProcessGroup, _step: int) -> Steps:
     sizes = [ROWS // RANKS] * RANKS
-    trade = partial(_trade, group, sizes, sizes)
-    return _both_passes(functional.all_to_all, forward=trade, backward=trade)
+    swap_chunks = partial(_swap_chunks, group, sizes, sizes)
+    return _both_passes(functional.all_to_all, forward=swap_chunks, backward=swap_chunks)
 
 
 def _random_routes(rank: int, world_size: int, step: int) -> tuple[list[int], list[int]]:
@@ -190,8 +190,8 @@ def _all_to_all_with_new_sizes(group: ProcessGroup, step: int) -> Steps:
     sent, received = _random_routes(group.rank(), RANKS, step)
     return _both_passes(
         partial(functional.all_to_all, sizes=sent),
-        forward=partial(_trade, group, sent, received),
-        backward=partial(_trade, group, received, sent),
+        forward=partial(_swap_chunks, group, sent, received),
+        backward=partial(_swap_chunks, group, received, sent),
         output_rows=sum(received),
     )
 

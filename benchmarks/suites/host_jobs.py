@@ -69,10 +69,10 @@ def _random(*shape: int) -> Tensor:
     return torch.randn(shape).to(device(), dtype())
 
 
-def _own_part(x: Tensor, dim: int) -> Tensor:
+def _local_shard(x: Tensor, dim: int) -> Tensor:
     """Return a copy of this rank's rows."""
-    parts = x.chunk(dist.get_world_size(), dim)
-    return parts[dist.get_rank()].clone()
+    shards = x.chunk(dist.get_world_size(), dim)
+    return shards[dist.get_rank()].clone()
 
 
 def _differentiate(
@@ -129,9 +129,9 @@ def _exchange_with_backward(exchange: Exchange) -> Steps:
 
 
 def _addition(exchange: Exchange) -> Steps:
-    whole = _random(8, 64, 64)
-    sharded = shard(whole, exchange, {1: "ring"})
-    local = _own_part(whole, dim=1)
+    full = _random(8, 64, 64)
+    sharded = shard(full, exchange, {1: "ring"})
+    local = _local_shard(full, dim=1)
     return Steps(ours=lambda: [sharded + sharded], by_hand=lambda: [local + local])
 
 
@@ -153,7 +153,7 @@ def _ring_attention(
     document_ids: Tensor | None = None,
     rival: Callable[..., Tensor] = by_hand.ring_attention,
 ) -> Steps:
-    *inputs, grad = [_own_part(x, dim=2) for x in _attention_tensors()]
+    *inputs, grad = [_local_shard(x, dim=2) for x in _attention_tensors()]
     attend = partial(
         ring_attention,
         exchange=exchange,
@@ -186,7 +186,7 @@ def _packed_ring_attention(exchange: Exchange) -> Steps:
 def _ulysses_attention(exchange: Exchange) -> Steps:
     tensors = _attention_tensors()
     *sharded_inputs, sharded_grad = [shard(x, exchange, {2: "ring"}) for x in tensors]
-    *local_inputs, local_grad = [_own_part(x, dim=2) for x in tensors]
+    *local_inputs, local_grad = [_local_shard(x, dim=2) for x in tensors]
     attend = local_map(by_hand.causal_attention, in_dims=1, out_dims=1)
     return Steps(
         ours=_differentiate(attend, sharded_inputs, sharded_grad),
@@ -227,8 +227,8 @@ def _image_layer(make_layer: Callable[[], nn.Module], exchange: Exchange) -> Ste
     )
     rival = _differentiate(
         split_layer,
-        inputs=[_own_part(image, dim=2)],
-        grad=_own_part(grad, dim=2),
+        inputs=[_local_shard(image, dim=2)],
+        grad=_local_shard(grad, dim=2),
         parameters=list(split_layer.parameters()),
     )
     return Steps(ours, rival)
@@ -243,7 +243,7 @@ _batch_norm = partial(nn.BatchNorm2d, CHANNELS)
 
 def _features() -> Tensor:
     everything = _random(PAIRS_PER_RANK * dist.get_world_size(), FEATURE_DIM)
-    return normalize(_own_part(everything, dim=0))
+    return normalize(_local_shard(everything, dim=0))
 
 
 def _scalar(value: float) -> Tensor:
@@ -309,7 +309,7 @@ def _resnet(exchange: Exchange) -> Steps:
 
     image = _image(channels=3, height=512, width=32)
     sharded = shard(image, exchange, {2: "ring"})
-    local = _own_part(image, dim=2)
+    local = _local_shard(image, dim=2)
     ours = _train(model, partial(model, sharded))
     ours()  # The ranks compare their first three batches, which is one more than the warm-up.
     return Steps(ours, by_hand=_train(split_model, partial(split_model, local)))

@@ -54,13 +54,13 @@ class AllToAll:
     """An all-to-all that runs in the background, first for a tensor and then for its gradient."""
 
     def start(self, x: Tensor) -> None:
-        """Start sending a part to each rank."""
+        """Start sending a chunk to each rank."""
         x = x.contiguous()
         self._received = torch.empty_like(x)
         self._work = dist.all_to_all_single(self._received, x, async_op=True)
 
     def wait(self) -> Tensor:
-        """Return the parts from all ranks."""
+        """Return the chunks from all ranks."""
         self._work.wait()
         return self._received
 

@@ -152,7 +152,7 @@ def _fill_sizes(tensor: Tensor) -> Tensor:
 
 
 class EchoTransport:
-    """A transport for rank 0 whose peers instantly answer with a copy of its own envelope."""
+    """A transport for rank 0 whose peers instantly reply with a copy of its own envelope."""
 
     rank = 0
 
@@ -166,14 +166,14 @@ class EchoTransport:
     def send_envelope(
         self, peer: int, header: bytes, payload: Sequence[Tensor], *_: object, **__: object
     ) -> None:
-        """Prepare the peer's answer, which sends what we expect and expects what we send."""
+        """Prepare the peer's reply, which sends what we expect and expects what we send."""
         sends, receives = _DIGESTS.unpack_from(header, _RUN.size)
-        answer = [header[: _RUN.size], _DIGESTS.pack(receives, sends), header[_DETAILS_START:]]
+        reply = [header[: _RUN.size], _DIGESTS.pack(receives, sends), header[_DETAILS_START:]]
         data = [_fill_sizes(tensor.clone()) for tensor in payload]
-        self._envelopes[peer] = b"".join([*answer, *map(memory_of, data)])
+        self._envelopes[peer] = b"".join([*reply, *map(memory_of, data)])
 
     def receive_envelope(self, peer: int, *_: object) -> bytes:
-        """Return the peer's answer to the last envelope."""
+        """Return the peer's reply to the last envelope."""
         return self._envelopes.pop(peer)
 
     def post(self, messages: Sequence[Message], _label: object) -> list[Work]:

@@ -65,8 +65,8 @@ def make_inputs(batch_size: int, scalars: list[float]) -> list[Tensor]:
 @torch.enable_grad()
 def feature_gradients(inputs: list[Tensor], loss: Loss) -> list[Tensor]:
     """Compute all gradients. A scalar's gradient is left out, because only its mean must agree."""
-    trained = [x for x in inputs if x.requires_grad]
-    return [grad for grad in torch.autograd.grad(loss(*inputs), trained) if grad.dim() > 0]
+    trainable = [x for x in inputs if x.requires_grad]
+    return [grad for grad in torch.autograd.grad(loss(*inputs), trainable) if grad.dim() > 0]
 
 
 def loss_job(name: str, batch_size: int) -> Job:

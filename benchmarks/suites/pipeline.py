@@ -1,4 +1,4 @@
-"""Times a pipeline with the 1F1B schedule, in which only two adjacent stages meet in a call."""
+"""Times a pipeline with the 1F1B schedule, where each call involves only two adjacent stages."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def one_forward_one_backward(permute: Permute, microbatches: Tensor) -> list[Ten
         results.append(2 * x + stage)
         return results[-1]
 
-    def meet(peer: int, x: Tensor | None = None, *, receives: bool) -> Tensor:
+    def send_recv(peer: int, x: Tensor | None = None, *, receives: bool) -> Tensor:
         pairs = []
         if x is not None:
             pairs.append((stage, peer))
@@ -66,18 +66,18 @@ def one_forward_one_backward(permute: Permute, microbatches: Tensor) -> list[Ten
     for tick in range(MICROBATCHES + warm_up):
         output = None
         if tick < MICROBATCHES:
-            x = microbatches[tick] if is_first else meet(stage - 1, gradient, receives=True)
+            x = microbatches[tick] if is_first else send_recv(stage - 1, gradient, receives=True)
             output = compute(x, FORWARD_SECONDS)
         elif not is_first:
-            meet(stage - 1, gradient, receives=False)
+            send_recv(stage - 1, gradient, receives=False)
 
         if tick < warm_up:
-            meet(stage + 1, output, receives=False)
+            send_recv(stage + 1, output, receives=False)
         else:
-            incoming = results[-1] if is_last else meet(stage + 1, output, receives=True)
+            incoming = results[-1] if is_last else send_recv(stage + 1, output, receives=True)
             gradient = compute(incoming, BACKWARD_SECONDS)
     if not is_first:
-        meet(stage - 1, gradient, receives=False)
+        send_recv(stage - 1, gradient, receives=False)
     return results
 
 

@@ -95,11 +95,11 @@ def gather(x: Tensor, dst: int) -> Tensor:
     if dist.get_rank() != dst:
         wait_for(post(sends=[(dst, x)]))
         return x
-    parts = x.new_empty(dist.get_world_size(), *x.shape)
-    works = post(receives=[(peer, parts[peer]) for peer in peers()])
-    parts[dst] = x
+    chunks = x.new_empty(dist.get_world_size(), *x.shape)
+    works = post(receives=[(peer, chunks[peer]) for peer in peers()])
+    chunks[dst] = x
     wait_for(works)
-    return parts.flatten(0, 1)
+    return chunks.flatten(0, 1)
 
 
 def gather_columns(outputs: list[Record], dst: int | None) -> Record | None:

@@ -1,4 +1,4 @@
-"""The mesh axes along which a model is split, and the ranks outside of its mesh."""
+"""Normalizes mesh axes, and detects a mesh that spans only a subgroup of the ranks."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Helpers for keeping the random numbers of the ranks consistent in a CUDA graph."""
+"""Helps keep the ranks' random numbers consistent in a CUDA graph."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ class CapturedGenerator(NamedTuple):
     Attributes:
         seed: One element on the device, which torch fills at the start of each replay.
         offset: Likewise, the position in the random sequence at the start of the replay.
-        drawn: How far the kernels that have been captured so far advance that position.
+        increment: How far the kernels that have been captured so far advance that position.
     """
 
     seed: Tensor
     offset: Tensor
-    drawn: int
+    increment: int
 
 
 def captured_generator(
@@ -52,5 +52,5 @@ def captured_generator(
             " a CUDA graph",
             "use torch 2.14 or later, or run this call outside of the capture",
         )
-    seed, offset, drawn = generator.philox_state(0)
-    return CapturedGenerator(seed, offset, int(drawn))
+    seed, offset, increment = generator.philox_state(0)
+    return CapturedGenerator(seed, offset, int(increment))

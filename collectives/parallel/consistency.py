@@ -1,4 +1,4 @@
-"""Keeps the ranks that split a sample in agreement on its values, the weights and random numbers.
+"""Keeps the inputs, weights and random state consistent across ranks that split a sample.
 
 Sharded tensors are exact only if the plain tensors that meet them are equal on these ranks.
 """
@@ -59,18 +59,18 @@ def is_replicated(
     accelerator costs one device-to-host synchronization. Ranks that differ in ``operation`` or
     ``options`` raise ``ExchangeMismatch``.
     """
-    own = checksum(tensors)
+    local_checksum = checksum(tensors)
     group = group_along(exchange.topology, exchange.rank, axes, operation)
     call_key = CallKey(operation, format_arguments(**options))
     try:
-        checksums = gather_integers(exchange, call_key, [own], group)
+        checksums = gather_integers(exchange, call_key, [local_checksum], group)
     except ExchangeError as error:
         error.args = (
             f"{error}\nAll ranks that split a sample must make this call. To run a converted model"
             " on one rank, use collectives.parallel.remove_parallelism(copy.deepcopy(model)).",
         )
         raise
-    return all(other == [own] for other in checksums)
+    return all(other == [local_checksum] for other in checksums)
 
 
 def check_same_sample(
@@ -148,8 +148,8 @@ def sample_weights(model: nn.Module) -> Tensor:
     weights = [p for p in model.parameters() if type(p) is torch.nn.Parameter and p.dim() > 1]
     if not weights:
         return torch.empty(0)
-    trained = [p for p in weights if p.requires_grad]
-    candidates = trained or weights
+    trainable = [p for p in weights if p.requires_grad]
+    candidates = trainable or weights
     step = len(candidates) // _SAMPLED_WEIGHTS + 1
     device = candidates[0].device
     samples = []
@@ -229,10 +229,10 @@ def share_random_state_in_replays(
     drawn 8 so far. It sends 108, and a rank that has drawn only 4 sets its offset to 104.
     """
     generator = captured_generator(exchange, operation, device)
-    own_state = torch.cat([generator.seed, generator.offset + generator.drawn])
+    own_state = torch.cat([generator.seed, generator.offset + generator.increment])
     seed, position = _from_first_rank(own_state, exchange, axes)
     generator.seed.copy_(seed)
-    generator.offset.copy_(position - generator.drawn)
+    generator.offset.copy_(position - generator.increment)
 
 
 def warm_up_sharing_in_replays(

@@ -1,4 +1,4 @@
-"""Context parallelism: models whose sequences are sharded across ranks."""
+"""Implements context parallelism, which shards a model's sequences across ranks."""
 
 from __future__ import annotations
 

@@ -167,10 +167,10 @@ class Conversion:
 
     def is_active(self) -> bool:
         """Return whether a call of the model that starts now is split across ranks."""
-        return not self.is_paused and self._has_ranks()
+        return not self.is_paused and self._has_process_group()
 
     @disable_compile
-    def _has_ranks(self) -> bool:
+    def _has_process_group(self) -> bool:
         """Bind the Exchange, and return whether there is a process group."""
         try:
             return not endpoint_of(self.exchange).communicator.is_alone

@@ -1,4 +1,4 @@
-"""Domain parallelism: run an existing model on an input that is split across ranks."""
+"""Implements domain parallelism, which runs a model on an input sharded across ranks."""
 
 from __future__ import annotations
 

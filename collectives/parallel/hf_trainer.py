@@ -1,4 +1,4 @@
-"""The adapter for the Trainer of transformers, its subclasses, and the Accelerator of accelerate.
+"""Defines the adapter for the transformers Trainer, its subclasses and Accelerator.
 
 It imports none of these packages. What ``replicate=`` changes in a Trainer is in
 ``collectives/parallel/huggingface/trainer.py``.

@@ -81,7 +81,7 @@ class _GatherFromReplicas:
 
     def __call__(self, state: Tensor, group: object = None) -> list[Tensor]:
         if group not in (None, dist.group.WORLD):
-            raise self.refusal("expected a metric without a process_group")
+            raise self.unsupported("expected a metric without a process_group")
         ranks = self.find_ranks()
         states = _gather_from_all(state)
         return [states[rank] for rank in ranks]
@@ -89,10 +89,10 @@ class _GatherFromReplicas:
     def find_ranks(self) -> Sequence[int]:
         """Return this rank's counterpart in each replica."""
         if spans_subgroup(self.exchange):
-            raise self.refusal(f"expected an Exchange over all {dist.get_world_size()} ranks")
+            raise self.unsupported(f"expected an Exchange over all {dist.get_world_size()} ranks")
         return find_replicas(self.exchange, self.replicate, "metric_sync_fn").ranks
 
-    def refusal(self, problem: str) -> CollectivesError:
+    def unsupported(self, problem: str) -> CollectivesError:
         hint = "give the metric only the process_group= of the data-parallel axis instead"
         return rank_error(self.exchange, "metric_sync_fn", problem, hint)
 
@@ -124,7 +124,7 @@ def guard_metrics() -> None:
     metric_class = getattr(sys.modules.get("torchmetrics"), "Metric", None)
     if metric_class is None or not dist.is_initialized():
         return
-    if not hasattr(metric_class.sync, "refuses_duplicates"):
+    if not hasattr(metric_class.sync, "rejects_duplicates"):
         metric_class.sync = _wrap_sync(metric_class.sync)
 
 
@@ -144,13 +144,13 @@ def _wrap_sync(original: Callable[..., None]) -> Callable[..., None]:
             if len(gather.find_ranks()) == 1:
                 return  # Some metrics misread states that were gathered from a single rank.
             if not _has_only_tensors(metric):
-                raise gather.refusal(f"{type(metric).__name__} gathers some states by itself")
+                raise gather.unsupported(f"{type(metric).__name__} gathers some states by itself")
         if _gathers_tensors_by_default(metric, arguments):
             _sync_and_check(metric, sync_with)
         else:
             original(metric, *args, **kwargs)
 
-    vars(sync)["refuses_duplicates"] = True
+    vars(sync)["rejects_duplicates"] = True
     return sync
 
 

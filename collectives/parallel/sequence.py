@@ -1,4 +1,4 @@
-"""The part of context parallelism that all models share: which rank owns which tokens."""
+"""Assigns tokens to ranks. All context-parallel models share this code."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ class SequenceConversion(Conversion):
     @property
     def group(self) -> Group:
         """All ranks that share a sequence with this one."""
-        return self._groups().whole
+        return self._groups().full
 
     def _groups(self) -> _Groups:
         # The Exchange may be bound to another job later, so the result is not kept in this object.
@@ -66,10 +66,10 @@ class SequenceConversion(Conversion):
     def split(self, seq_len: int) -> Split | None:
         """Return the owners of the tokens, or None if a sequence of this length is not sharded."""
         groups = self._groups()
-        split = split_tokens(groups.whole, groups.ring, seq_len)
-        is_alone = len(split.counts) == 1
+        split = split_tokens(groups.full, groups.ring, seq_len)
+        is_single_rank = len(split.counts) == 1
         has_too_few_tokens = 0 in split.counts
-        if is_alone or has_too_few_tokens:
+        if is_single_rank or has_too_few_tokens:
             return None
         return split
 
@@ -91,7 +91,7 @@ class SequenceConversion(Conversion):
             return x
         with disable_subclass_functions():
             if not isinstance(x, ShardedTensor):
-                return relayout(x, layout).clone()  # A view would keep the whole tensor alive.
+                return relayout(x, layout).clone()  # A view would keep the full tensor alive.
             if is_split(x):
                 return relayout(x, layout)
             return x
@@ -125,7 +125,7 @@ class SequenceConversion(Conversion):
 class _Groups(NamedTuple):
     """The ranks that share a sequence, those among them that form a ring, and their mesh axes."""
 
-    whole: Group
+    full: Group
     ring: Group
     axes: tuple[int, ...]
 
@@ -141,7 +141,7 @@ def _find_groups(topology: Topology, rank: int, *axes: Axis) -> _Groups:
             "pass two different axes",
         )
     ring = group_along(topology, rank, indices[:1])
-    return _Groups(whole=ring.along(indices), ring=ring, axes=tuple(indices))
+    return _Groups(full=ring.along(indices), ring=ring, axes=tuple(indices))
 
 
 @lru_cache(maxsize=1024)
@@ -185,5 +185,5 @@ def _copy_to_host(tensors: Sequence[Tensor]) -> list[Tensor]:
     """Copy tensors of one dtype to the CPU with a single synchronization."""
     device = tensors[0].device
     flat = torch.cat([x.flatten().to(device) for x in tensors])
-    parts = flat.cpu().split([x.numel() for x in tensors])
-    return [part.view(x.shape) for part, x in zip(parts, tensors, strict=True)]
+    chunks = flat.cpu().split([x.numel() for x in tensors])
+    return [chunk.view(x.shape) for chunk, x in zip(chunks, tensors, strict=True)]

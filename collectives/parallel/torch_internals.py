@@ -1,4 +1,4 @@
-"""This package's uses of private PyTorch APIs. Each one explains why there is no public one.
+"""Wraps the private PyTorch APIs used here. Each use explains why no public API will do.
 
 Those that the core needs too are defined there, and imported through ``_core.py``.
 """

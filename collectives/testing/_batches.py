@@ -1,4 +1,4 @@
-"""Divides the batch of ``gradcheck`` among its ranks."""
+"""Splits the batch passed to ``gradcheck`` across the ranks."""
 
 from __future__ import annotations
 
@@ -18,23 +18,23 @@ from ..errors import ArgumentError
 from ._exact import find_tensors
 
 
-class Divided(NamedTuple):
-    """A batch of ``rows`` rows. The first of the ``batches`` has all, and then come the ranks'."""
+class SplitBatch(NamedTuple):
+    """The size of the full batch, and a list of the full batch followed by each rank's batch."""
 
-    rows: int
+    batch_size: int
     batches: list[Any]
 
 
-def divide(batch: Any, size: int) -> Divided:
-    """Divide a batch, or the first one of a loader. The random states stay as they are."""
+def split_batch(batch: Any, size: int) -> SplitBatch:
+    """Split a batch, or a loader's first batch, without changing the random states."""
     states = random_states()
     try:
-        return _divide(_loader_of(batch) if is_datamodule(batch) else batch, size)
+        return _split(_loader_of(batch) if is_datamodule(batch) else batch, size)
     finally:
-        of_python, of_numpy, of_torch = pickle.loads(states)
-        random.setstate(of_python)
-        np.random.set_state(of_numpy)
-        torch.set_rng_state(torch.from_numpy(of_torch))
+        python_state, numpy_state, torch_state = pickle.loads(states)
+        random.setstate(python_state)
+        np.random.set_state(numpy_state)
+        torch.set_rng_state(torch.from_numpy(torch_state))
 
 
 def is_datamodule(batch: object) -> bool:
@@ -60,65 +60,65 @@ def _loader_of(datamodule: Any) -> Any:
         ) from error
 
 
-def _divide(batch: Any, size: int) -> Divided:
-    leaves, structure = pytree.tree_flatten(batch, is_leaf=_has_rows)
-    lengths = {len(leaf) for leaf in leaves if _has_rows(leaf)}
+def _split(batch: Any, size: int) -> SplitBatch:
+    leaves, structure = pytree.tree_flatten(batch, is_leaf=_has_samples)
+    lengths = {len(leaf) for leaf in leaves if _has_samples(leaf)}
     if len(lengths) > 1 or all(map(_is_scalar, leaves)):
         raise ArgumentError(
             f"gradcheck: cannot divide {sorted(lengths)} rows among {size} ranks; give all fields"
             " of the batch the same number of rows, or pass its DataLoader"
         )
-    rows, columns = zip(*(_divide_leaf(leaf, size) for leaf in leaves), strict=True)
-    batches = [pytree.tree_unflatten(own, structure) for own in zip(*columns, strict=True)]
-    return Divided(max(rows), batches)
+    batch_sizes, columns = zip(*(_split_leaf(leaf, size) for leaf in leaves), strict=True)
+    batches = [pytree.tree_unflatten(local, structure) for local in zip(*columns, strict=True)]
+    return SplitBatch(max(batch_sizes), batches)
 
 
-def _divide_leaf(leaf: Any, size: int) -> Divided:
-    if _has_rows(leaf):
-        return _divide_rows(leaf, size)
+def _split_leaf(leaf: Any, size: int) -> SplitBatch:
+    if _has_samples(leaf):
+        return _split_samples(leaf, size)
     if _is_scalar(leaf):
-        return Divided(0, [leaf] * (1 + size))
+        return SplitBatch(0, [leaf] * (1 + size))
     if isinstance(leaf, DataLoader):
-        return _divide_loader(leaf, size)
+        return _split_loader(leaf, size)
     if isinstance(leaf, UserDict):  # A tokenizer's output is a UserDict.
-        rows, batches = _divide(leaf.data, size)
-        return Divided(rows, list(map(type(leaf), batches)))
+        batch_size, batches = _split(leaf.data, size)
+        return SplitBatch(batch_size, list(map(type(leaf), batches)))
     raise ArgumentError(
         f"gradcheck: cannot divide the {type(leaf).__name__} in the batch; pass its DataLoader, or"
         " tensors and lists of strings or numbers, in plain dicts, tuples and lists"
     )
 
 
-def _divide_loader(loader: DataLoader[Any], size: int) -> Divided:
-    if loader.batch_sampler is None:  # The dataset yields whole batches.
-        return _divide(next(iter(loader)), size)
+def _split_loader(loader: DataLoader[Any], size: int) -> SplitBatch:
+    if loader.batch_sampler is None:  # The dataset yields full batches.
+        return _split(next(iter(loader)), size)
     uncollated = copy(loader)
     uncollated.collate_fn = list
     uncollated.num_workers = 0
     uncollated.timeout = 0
-    rows, samples = _divide_rows(next(iter(uncollated)), size)
+    batch_size, samples = _split_samples(next(iter(uncollated)), size)
     before = random_states()
-    again, *batches = [loader.collate_fn(deepcopy(own)) for own in (samples[0], *samples)]
+    again, *batches = [loader.collate_fn(deepcopy(local)) for local in (samples[0], *samples)]
     pairs = zip(find_tensors(again).values(), find_tensors(batches[0]).values(), strict=False)
     is_repeatable = all(
         x.to_dense().nan_to_num().equal(y.to_dense().nan_to_num()) for x, y in pairs
     )
     if is_repeatable and random_states() == before:
-        return Divided(rows, batches)
-    return _divide(again, size)  # Each call masks or augments the rows differently.
+        return SplitBatch(batch_size, batches)
+    return _split(again, size)  # Each call masks or augments the samples differently.
 
 
-def _divide_rows(rows: Any, size: int) -> Divided:
-    if not 1 < size <= len(rows):
+def _split_samples(samples: Any, size: int) -> SplitBatch:
+    if not 1 < size <= len(samples):
         raise ArgumentError(
-            f"gradcheck: cannot divide {len(rows)} rows among {size} ranks; pass at least one for"
-            " each of two or more ranks"
+            f"gradcheck: cannot divide {len(samples)} rows among {size} ranks; pass at least one"
+            " for each of two or more ranks"
         )
-    parts = [rows[own[0] : own[-1] + 1] for own in np.array_split(range(len(rows)), size)]
-    return Divided(len(rows), [rows, *parts])
+    chunks = [samples[ids[0] : ids[-1] + 1] for ids in np.array_split(range(len(samples)), size)]
+    return SplitBatch(len(samples), [samples, *chunks])
 
 
-def _has_rows(node: object) -> bool:
+def _has_samples(node: object) -> bool:
     if isinstance(node, list) and node and all(isinstance(item, list) for item in node):
         return all(isinstance(x, int) for item in node for x in item)  # These are rows of tokens.
     if isinstance(node, list | tuple):
@@ -128,4 +128,4 @@ def _has_rows(node: object) -> bool:
 
 
 def _is_scalar(leaf: object) -> bool:
-    return isinstance(leaf, Tensor | str | int | float | None) and not _has_rows(leaf)
+    return isinstance(leaf, Tensor | str | int | float | None) and not _has_samples(leaf)

@@ -18,7 +18,7 @@ from .._utils.torch_internals import TorchDispatchMode, pytree
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
 
-_WIDER = {
+_UPCAST_DTYPES = {
     torch.float16: torch.float64,
     torch.bfloat16: torch.float64,
     torch.float32: torch.float64,
@@ -27,102 +27,104 @@ _WIDER = {
 
 
 class InconclusiveError(Exception):
-    """Ends a check without a verdict. The message continues "cannot judge"."""
+    """Ends a check without a result. The message continues "cannot judge"."""
 
 
-class Noise(NamedTuple):
-    """Where the random tensors of a step come from. They are numbered in the order of their draws.
+class NoiseSpec(NamedTuple):
+    """Where a step's random tensors come from. They are numbered in generation order.
 
     Attributes:
-        shared: The draws that are the same on all ranks, as single numbers always are.
-        given: The parts from which each draw is assembled.
-        rows: If a tensor holds several views of the batch one after another, the rows of each.
+        shared: The random tensors that are the same on all ranks. Scalars always are.
+        given: The shards to assemble each random tensor from.
+        batch_size: If a tensor concatenates multiple views of the batch, the size of each view.
     """
 
     shared: Collection[int] = ()
     given: Mapping[int, Sequence[Tensor]] = {}
-    rows: int = 0
+    batch_size: int = 0
 
 
 class ExactMode(TorchDispatchMode):
     """Computes in float64 on the CPU, and controls the noise.
 
     Attributes:
-        drawn: The random tensors so far. A tensor that a checkpoint draws again is listed once.
+        generated: The random tensors so far. One that activation checkpointing regenerates is
+            listed only once.
         rounded: The name of an operator that had to run in float32, if any.
         reads_float32: Whether an array of lower precision has come from outside of torch.
     """
 
-    def __init__(self, noise: Noise, *, keeps_dropout: bool) -> None:
+    def __init__(self, noise: NoiseSpec, *, keeps_dropout: bool) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
         self.noise = noise
-        self.drawn: dict[object, Tensor] = {}
+        self.generated: dict[object, Tensor] = {}
         self.rounded = ""
         self.reads_float32 = False
         self._keeps_dropout = keeps_dropout
         self._mask: Tensor | None = None
 
     def __torch_dispatch__(self, op: Any, _types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        if kwargs.get("dtype") in _WIDER:
-            kwargs["dtype"] = _WIDER[kwargs["dtype"]]
+        if kwargs.get("dtype") in _UPCAST_DTYPES:
+            kwargs["dtype"] = _UPCAST_DTYPES[kwargs["dtype"]]
         if kwargs.get("device") and kwargs["device"].type == "cuda":
             kwargs["device"] = torch.device("cpu")  # A GPU has its own generator and dropout.
         if op is torch.ops.aten.lift_fresh.default:  # This is torch.tensor or torch.from_numpy.
-            self.reads_float32 |= args[0].dtype in _WIDER and args[0].dim() > 0
-            return widen(args[0])
+            self.reads_float32 |= args[0].dtype in _UPCAST_DTYPES and args[0].dim() > 0
+            return upcast(args[0])
         mask: Any = self._mask
         self._mask = args[0] if op is torch.ops.aten.bernoulli_.float else None
         # Only a dropout rescales its mask at once. Any other mask is noise.
         if op.overloadpacket is torch.ops.aten.div_ and args[0] is mask and not self._keeps_dropout:
-            self.drawn = self._drawn_before_draw
-            torch.set_rng_state(self._state_before_draw)
+            self.generated = self._previous_generated
+            torch.set_rng_state(self._previous_rng_state)
             return args[0].fill_(1)
         if op.name() == "aten::_grouped_mm":
             return _grouped_mm(*args)
         if torch.Tag.nondeterministic_seeded in op.tags and "attention" not in op.name():
-            return self._draw(op, args, kwargs)
+            return self._run_random_op(op, args, kwargs)
         if op.is_view or is_in_place(op) or op.namespace == "c10d":
             return op(*args, **kwargs)
         try:
-            return op(*map(widen, args), **kwargs)
+            return op(*map(upcast, args), **kwargs)
         except RuntimeError as error:
             if not re.search("[Dd]ouble|float64", str(error)):
                 raise
         self.rounded = op.name()
-        args = pytree.tree_map_only(Tensor, _narrow, args)
-        return pytree.tree_map(widen, op(*args, **kwargs))
+        args = pytree.tree_map_only(Tensor, _downcast, args)
+        return pytree.tree_map(upcast, op(*args, **kwargs))
 
-    def _draw(self, op: Any, args: Any, kwargs: dict[str, Any]) -> Any:
+    def _run_random_op(self, op: Any, args: Any, kwargs: dict[str, Any]) -> Any:
         generator = kwargs.get("generator")
         if generator is not None and generator.device.type == "cuda":
             value = torch.randint(2**31, (), generator=generator, device=generator.device)
             kwargs["generator"] = torch.Generator().manual_seed(int(value))
-        self._drawn_before_draw = dict(self.drawn)
-        self._state_before_draw = torch.get_rng_state()
+        self._previous_generated = dict(self.generated)
+        self._previous_rng_state = torch.get_rng_state()
         seed = int(torch.randint(2**31, ()))
         result = op(*args, **kwargs)
         if not isinstance(result, Tensor):
             return result
         key = (op, seed, result.shape)
-        number = [*self.drawn, key].index(key)
+        number = [*self.generated, key].index(key)
         if result.numel() > 1 and number not in self.noise.shared:
             # With equal noise, a rank's own count or statistic would look like the global value.
             torch.default_generator.manual_seed(seed + 1 + dist.get_rank())
             result = op(*args, **kwargs)
-        # Later draws must not depend on the size of this draw, which is larger in one process.
+        # Later random values must not depend on this tensor's size, which is larger in a single
+        # process.
         torch.default_generator.manual_seed(seed)
-        given = assemble(self._given_parts(number, result), result.shape)
+        given = assemble(self._given_shards(number, result), result.shape)
         if given is not None and not re.search("randperm|rrelu", op.name()):
             result.copy_(given)
-        self.drawn.setdefault(key, result.clone())
+        self.generated.setdefault(key, result.clone())
         return result
 
-    def _given_parts(self, number: int, whole: Tensor) -> Sequence[Tensor]:
-        parts = self.noise.given.get(number, [])
-        if not self.noise.rows or not all(x.dim() for x in (whole, *parts)):
-            return parts
-        views = max(len(whole) // self.noise.rows, 1)
-        return [x.tensor_split(views)[view] for view in range(views) for x in parts]
+    def _given_shards(self, number: int, full: Tensor) -> Sequence[Tensor]:
+        shards = self.noise.given.get(number, [])
+        if not self.noise.batch_size or not all(x.dim() for x in (full, *shards)):
+            return shards
+        views = max(len(full) // self.noise.batch_size, 1)
+        return [x.tensor_split(views)[view] for view in range(views) for x in shards]
 
 
 def is_in_place(op: Any) -> bool:
@@ -130,22 +132,22 @@ def is_in_place(op: Any) -> bool:
     return bool(op.overloadpacket.__name__.endswith("_"))
 
 
-def assemble(parts: Sequence[Tensor], shape: torch.Size) -> Tensor | None:
-    """Return the tensor of this shape whose slices are the parts, if there is one."""
-    if [x.shape for x in parts] == [shape]:
-        return parts[0]
+def assemble(shards: Sequence[Tensor], shape: torch.Size) -> Tensor | None:
+    """Return the tensor of this shape whose slices are the shards, if there is one."""
+    if [x.shape for x in shards] == [shape]:
+        return shards[0]
     for dim in range(len(shape)):
         with suppress(RuntimeError, ValueError, IndexError):  # They differ in another dimension.
-            whole = torch.cat(list(parts), dim)
-            if whole.shape == shape:
-                return whole
+            full = torch.cat(list(shards), dim)
+            if full.shape == shape:
+                return full
     return None
 
 
-def widen(x: Any) -> Any:
+def upcast(x: Any) -> Any:
     """Return a tensor on the CPU with its floats in double precision, and anything else as is."""
-    if isinstance(x, Tensor) and (x.dtype in _WIDER or x.is_cuda):
-        return x.detach().to("cpu", _WIDER.get(x.dtype)).requires_grad_(x.requires_grad)
+    if isinstance(x, Tensor) and (x.dtype in _UPCAST_DTYPES or x.is_cuda):
+        return x.detach().to("cpu", _UPCAST_DTYPES.get(x.dtype)).requires_grad_(x.requires_grad)
     return x
 
 
@@ -156,9 +158,9 @@ def find_tensors(batch: object) -> dict[int, Tensor]:
     return {key: x for key, x in copies.items() if isinstance(x, Tensor)}
 
 
-def widen_batch(batch: Any) -> Any:
+def upcast_batch(batch: Any) -> Any:
     """Return a copy in double precision."""
-    return deepcopy(batch, {key: widen(x) for key, x in find_tensors(batch).items()})
+    return deepcopy(batch, {key: upcast(x) for key, x in find_tensors(batch).items()})
 
 
 def convert_model(model: nn.Module) -> None:
@@ -166,7 +168,7 @@ def convert_model(model: nn.Module) -> None:
     for _, x in named_tensors(model):
         if hasattr(x, "placements"):
             raise InconclusiveError("a sharded model; build it without fully_shard")
-        x.data = widen(x.data)
+        x.data = upcast(x.data)
     for module in model.modules():
         if (
             isinstance(module, nn.SyncBatchNorm)
@@ -186,15 +188,15 @@ def convert_other_tensors() -> set[Tensor]:
     for x in gc.get_objects():
         is_tensor = type(x) is Tensor or type(x) is nn.Parameter  # isinstance would run proxies.
         if is_tensor and ((x.is_cpu and x.requires_grad) or (x.is_cuda and can_use_cuda)):
-            x.data = widen(x.data)
+            x.data = upcast(x.data)
             if x.requires_grad and x.is_leaf:
                 x.grad = None  # A fork inherits gradients.
                 trainable.add(x)
     return trainable
 
 
-def separate_rows(model: nn.Module) -> None:
-    """Make every batch norm layer of this process independent of how the rows are divided.
+def make_batch_norm_per_sample(model: nn.Module) -> None:
+    """Make every batch norm layer of this process independent of how the batch is split.
 
     A layer is known by its running statistics. A direct call without running statistics is
     unchanged, since it computes a statistic of the loss, like ``x.mean(0)``.
@@ -225,7 +227,7 @@ class _LocalBatchNorm(nn.BatchNorm1d):
         return super().forward(x.unsqueeze(-1).flatten(2)).view_as(x)
 
 
-def _narrow(x: Tensor) -> Tensor:
+def _downcast(x: Tensor) -> Tensor:
     return x.float() if x.is_floating_point() else x
 
 

@@ -1,20 +1,20 @@
-"""Finds gradients that stop between ranks, by finite differences.
+"""Uses finite differences to find gradients that are dropped between ranks.
 
-One process cannot show such a fault if the gather drops its gradient there too. But plain finite
-differences would also report each ``detach()`` within a rank. So while the parameters shift, the
-values that autograd takes for constants are *held* at their first values, unless they depend on
-another rank's parameters::
+Comparing with a single process can't reveal this bug if the gather drops its gradient there too.
+But plain finite differences would also report every ``detach()`` within a rank. So while we shift
+the parameters, *detached* values (those that enter the autograd graph without requiring grad) are
+*frozen* at their values from the first pass, unless they depend on another rank's parameters::
 
-    probe(features.detach())                        held: the slope agrees with autograd
-    queries @ all_gather(keys.detach()).T           not held: the slope shows what autograd misses
+    probe(features.detach())                frozen: the numerical gradient agrees with autograd
+    queries @ all_gather(keys.detach()).T   not frozen: it shows what autograd misses
 
-A rank's own rows may also come back to it, as from experts, without depending on another rank's
-parameters. Such rows must not be held either. To reveal them, a rank slightly changes all that it
-sends while it looks for the constants that depend on other ranks.
+A rank's local samples may also come back to it, e.g. from experts, without depending on another
+rank's parameters. These must not be frozen either. To reveal them, a rank slightly perturbs
+everything it sends while it looks for the detached values that depend on other ranks.
 
-One pass records the constants. One pass per rank then finds the constants that depend on that rank,
-and three passes shift all parameters at once. If a slope is wrong, bisection finds some of the
-parameters at fault.
+One pass records the detached values. One pass per rank then finds those that depend on that rank,
+and three passes shift all parameters at once. If the numerical gradient disagrees with autograd,
+bisection finds some of the parameters responsible.
 """
 
 from __future__ import annotations
@@ -40,16 +40,16 @@ _STEP = 1e-10  # This is small enough to miss the kinks of a ReLU, and large eno
 _COARSE = 1e5  # This many steps outweigh float32, and the rounding of a distance near 0.
 _DIRECTIONS = 3  # With fewer, a single factor would often fit by chance.
 _TOLERANCE = 0.005
-_MOST_NAMES = 3
+_MAX_NAMES = 3
 # These operators of torch.distributed move the values of their first or their second argument.
 _SENDS_FIRST = re.compile("c10d::send|_c10d_functional::all_(to_all|gather)")
 _SENDS_SECOND = re.compile("c10d::_?(alltoall|allgather)")
 
 Shifts = dict[str, Tensor]
-Slopes = tuple[Tensor, Tensor]  # Along random directions: by the gradient, and by differences.
+Derivatives = tuple[Tensor, Tensor]  # Analytical and numerical, along random directions.
 
 
-def without_slopes(problem: str, hint: str) -> InconclusiveError:
+def finite_differences_error(problem: str, hint: str) -> InconclusiveError:
     """Return the error for a step to which finite differences do not apply."""
     return InconclusiveError(
         f"whether gathers send gradients back, because {problem}; {hint}, or skip that question"
@@ -57,34 +57,34 @@ def without_slopes(problem: str, hint: str) -> InconclusiveError:
     )
 
 
-class ConstantsMode(TorchDispatchMode):
-    """Holds the constants of a step at their values in its first pass.
+class FreezeDetachedMode(TorchDispatchMode):
+    """Freezes a step's detached values at their values from the first pass.
 
-    A constant is a value that enters the autograd graph without requiring grad. Constants are
-    identified by the order in which the step uses them.
+    A detached value is one that enters the autograd graph without requiring grad. We identify
+    these values by the order in which the step uses them.
     """
 
-    def __init__(self, trained: set[Tensor]) -> None:
+    def __init__(self, trainable: set[Tensor]) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
-        self._trained = trained
+        self._trainable = trainable
         self._values: dict[object, Tensor] = {}
-        self._released: set[object] = set()
+        self._unfrozen: set[object] = set()
 
-    def begin_pass(self, *, releases: bool) -> None:
-        """With ``releases``, a constant that changes in this pass is never held again."""
-        self._releases = releases
+    def begin_pass(self, *, unfreezes: bool) -> None:
+        """With ``unfreezes``, a value that changes in this pass is never frozen again."""
+        self._unfreezes = unfreezes
         self._numbers = count()
 
     def __torch_dispatch__(self, op: Any, _types: Any, args: Any = (), kwargs: Any = None) -> Any:
         tensors = [x for x in pytree.tree_leaves(args) if isinstance(x, Tensor)]
         for x in tensors:
-            if isinstance(x, nn.Parameter) and x not in self._trained:
+            if isinstance(x, nn.Parameter) and x not in self._trainable:
                 # A teacher must not follow its student.
-                x.data.copy_(self._hold(x.data, may_release=False))
-        if self._releases and _SENDS_FIRST.match(op.name()):
-            args = (_disturb(args[0]), *args[1:])
-        if self._releases and _SENDS_SECOND.match(op.name()):
-            args = (args[0], _disturb(args[1]), *args[2:])
+                x.data.copy_(self._freeze(x.data, may_unfreeze=False))
+        if self._unfreezes and _SENDS_FIRST.match(op.name()):
+            args = (_perturb(args[0]), *args[1:])
+        if self._unfreezes and _SENDS_SECOND.match(op.name()):
+            args = (args[0], _perturb(args[1]), *args[2:])
         is_recorded = torch.is_grad_enabled() and any(x.requires_grad for x in tensors)
         # A second derivative accounts for the statistics that a backward operator is given.
         if is_recorded and op.namespace == "aten" and "backward" not in op.name():
@@ -94,60 +94,60 @@ class ConstantsMode(TorchDispatchMode):
 
     def _input(self, x: Tensor | float) -> Tensor | float:
         if isinstance(x, float):  # A float may be the item() of a tensor.
-            return self._hold(torch.tensor(x)).item()
-        return x if x.requires_grad or x.layout != torch.strided else self._hold(x)
+            return self._freeze(torch.tensor(x)).item()
+        return x if x.requires_grad or x.layout != torch.strided else self._freeze(x)
 
-    def _hold(self, x: Tensor, *, may_release: bool = True) -> Tensor:
+    def _freeze(self, x: Tensor, *, may_unfreeze: bool = True) -> Tensor:
         key = (next(self._numbers), x.shape)
         if key not in self._values:
             self._values[key] = x.clone()
         if torch.equal(x, self._values[key]):
             return x
-        if self._releases and may_release:
-            self._released.add(key)
-        return x if key in self._released else self._values[key].clone()
+        if self._unfreezes and may_unfreeze:
+            self._unfrozen.add(key)
+        return x if key in self._unfrozen else self._values[key].clone()
 
 
 _create_request = Request.__init__
 
 
-def _create_disturbed_request(request: Request, call: Any, tensors: Any, *others: Any) -> None:
-    """Disturb an exchange, whose transports bypass the operators of torch.distributed."""
-    _create_request(request, call, _disturb(tensors), *others)
+def _create_perturbed_request(request: Request, call: Any, tensors: Any, *others: Any) -> None:
+    """Perturb an exchange, whose transports bypass the operators of torch.distributed."""
+    _create_request(request, call, _perturb(tensors), *others)
 
 
 class FiniteDifferences:
-    """Compares the gradients of a step with the slopes of the ranks' mean loss.
+    """Compares a step's gradients with the numerical gradients of the ranks' mean loss.
 
     Args:
         model: The model of this rank.
         evaluate: Repeats the step with shifted parameters and under a mode, and returns the loss.
         loss: This rank's loss in the step itself.
         gradients: The gradients to check.
-        parts: Which part each rank-local parameter is. The copies of a part move alike.
+        shards: The shard index of each rank-local parameter. Replicas get identical shifts.
         may_round: Whether the step may round a small shift away.
     """
 
     def __init__(
         self,
         model: nn.Module,
-        evaluate: Callable[[Shifts, ConstantsMode], float],
+        evaluate: Callable[[Shifts, FreezeDetachedMode], float],
         loss: float,
         gradients: dict[str, Tensor],
-        parts: dict[str, int],
+        shards: dict[str, int],
         *,
         may_round: bool,
     ) -> None:
         self._model = model
         self._evaluate = evaluate
         self._gradients = gradients
-        self._parts = parts
+        self._shards = shards
         self._scales = (_COARSE, 1) if any(gather(may_round)) else (1, _COARSE)
-        self._constants = ConstantsMode(set(map(model.get_parameter, gradients)))
+        self._freeze_mode = FreezeDetachedMode(set(map(model.get_parameter, gradients)))
         self._loss = self._loss_with({})
         if any(gather(abs(self._loss - loss) > 1e-12 * abs(loss))):
             problem = "the loss changes when the step is repeated"
-            raise without_slopes(problem, "keep its state in buffers, which are restored")
+            raise finite_differences_error(problem, "keep its state in buffers, which are restored")
         norms = _merge({name: x.norm().item() for name, x in gradients.items()})
         largest = max(norms.values()) or 1.0
         self._change = _STEP * max(largest, *gather(abs(loss)))
@@ -157,72 +157,78 @@ class FiniteDifferences:
             for name, norm in norms.items()
         }
 
-    def release_foreign_constants(self) -> bool:
+    def unfreeze_cross_rank_values(self) -> bool:
         """Shift one rank at a time, and return whether another rank's loss may change with it.
 
-        One process cannot tell which constants would come from other ranks, so it holds no constant
-        that depends on the parameters.
+        A single process can't tell which detached values would come from other ranks, so it
+        unfreezes every value that depends on the parameters.
         """
         is_coupled = False
         for source in range(dist.get_world_size()):
             is_source = source == dist.get_rank()
             watches = not is_source or dist.get_world_size() == 1
-            shifts = self._draw_shifts(list(self._lengths) if is_source else [], 0, self._scales[0])
-            loss = self._loss_with(shifts, releases=watches)
+            shifts = self._sample_shifts(
+                list(self._lengths) if is_source else [], 0, self._scales[0]
+            )
+            loss = self._loss_with(shifts, unfreezes=watches)
             is_coupled |= watches and loss != self._loss
             is_coupled |= is_source and loss == self._loss  # A step function hides the answer.
         return any(gather(is_coupled))
 
-    def find_wrong_slopes(self) -> dict[str, Slopes]:
-        """Return the slopes of a few parameters whose gradients are wrong, if there are any."""
+    def find_wrong_derivatives(self) -> dict[str, Derivatives]:
+        """Return the directional derivatives of a few parameters with wrong gradients, if any."""
         names = list(self._lengths)
         for scale in self._scales:
-            claimed, measured = self._measure(names, scale)
-            error = self._distance(claimed, measured)
+            analytical, numerical = self._measure(names, scale)
+            error = self._distance(analytical, numerical)
             if error <= _TOLERANCE:
                 return {}
             _, opposite = self._measure(names, -3 * scale)
-            is_smooth = self._distance(opposite, measured) < error / 10
-            if is_smooth and (wrong := dict(islice(self._bisect(names, scale), _MOST_NAMES))):
+            is_smooth = self._distance(opposite, numerical) < error / 10
+            if is_smooth and (wrong := dict(islice(self._bisect(names, scale), _MAX_NAMES))):
                 return wrong
-        raise without_slopes("the loss is not smooth here", "avoid ties, as of equal rows")
+        raise finite_differences_error(
+            "the loss is not smooth here", "avoid ties, as of equal rows"
+        )
 
-    def _bisect(self, names: list[str], scale: float) -> Iterator[tuple[str, Slopes]]:
+    def _bisect(self, names: list[str], scale: float) -> Iterator[tuple[str, Derivatives]]:
         middle = len(names) // 2
         for half in filter(None, (names[:middle], names[middle:])):
-            slopes = self._measure(half, scale)
-            if self._distance(*slopes) > _TOLERANCE / 4:  # Several tensors may share the error.
-                yield from self._bisect(half, scale) if len(half) > 1 else [(half[0], slopes)]
+            derivatives = self._measure(half, scale)
+            if (
+                self._distance(*derivatives) > _TOLERANCE / 4
+            ):  # Several tensors may share the error.
+                yield from self._bisect(half, scale) if len(half) > 1 else [(half[0], derivatives)]
 
-    def _distance(self, slopes: Tensor, others: Tensor) -> float:
+    def _distance(self, derivatives: Tensor, others: Tensor) -> float:
         # The median ignores a direction that crosses a kink.
-        return float((slopes - others).abs().median() / self._change)
+        return float((derivatives - others).abs().median() / self._change)
 
-    def _measure(self, names: list[str], scale: float) -> Slopes:
-        claimed, measured = torch.zeros(2, _DIRECTIONS)
+    def _measure(self, names: list[str], scale: float) -> Derivatives:
+        analytical, numerical = torch.zeros(2, _DIRECTIONS)
         for direction in range(_DIRECTIONS):
-            shifts = self._draw_shifts(names, direction, scale)
-            claims = {
-                (name, self._parts.get(name)): self._gradients[name].flatten().vdot(x.flatten())
+            shifts = self._sample_shifts(names, direction, scale)
+            products = {
+                (name, self._shards.get(name)): self._gradients[name].flatten().vdot(x.flatten())
                 for name, x in shifts.items()
             }
-            claimed[direction] = sum(_merge(claims).values()).real
+            analytical[direction] = sum(_merge(products).values()).real
             changes = gather(self._loss_with(shifts) - self._loss)
-            measured[direction] = sum(changes) / len(changes)
-        return claimed / scale, measured / scale
+            numerical[direction] = sum(changes) / len(changes)
+        return analytical / scale, numerical / scale
 
-    def _loss_with(self, shifts: Shifts, *, releases: bool = False) -> float:
-        self._constants.begin_pass(releases=releases)
-        disturbed = patch.object(Request, "__init__", _create_disturbed_request)
-        with disturbed if releases else nullcontext():
-            return self._evaluate(shifts, self._constants)
+    def _loss_with(self, shifts: Shifts, *, unfreezes: bool = False) -> float:
+        self._freeze_mode.begin_pass(unfreezes=unfreezes)
+        perturbed = patch.object(Request, "__init__", _create_perturbed_request)
+        with perturbed if unfreezes else nullcontext():
+            return self._evaluate(shifts, self._freeze_mode)
 
-    def _draw_shifts(self, names: list[str], direction: int, scale: float) -> Shifts:
+    def _sample_shifts(self, names: list[str], direction: int, scale: float) -> Shifts:
         shifts = {}
         for index, (name, length) in enumerate(self._lengths.items()):
             if name in names and name in self._gradients:
-                part = self._parts.get(name, 0)
-                torch.default_generator.manual_seed(hash((direction, index, part)))
+                shard = self._shards.get(name, 0)
+                torch.default_generator.manual_seed(hash((direction, index, shard)))
                 shift = torch.empty_like(self._gradients[name]).uniform_(-2, 2)
                 owner = self._model.get_submodule(name.rpartition(".")[0])
                 if isinstance(owner, nn.Embedding) and owner.padding_idx is not None:
@@ -239,13 +245,13 @@ def gather(value: object) -> list[Any]:
 
 
 @torch.no_grad()
-def _disturb(x: Any) -> Any:
+def _perturb(x: Any) -> Any:
     if isinstance(x, list | tuple):
-        return list(map(_disturb, x))
+        return list(map(_perturb, x))
     if type(x) is not Tensor or not x.is_floating_point():
         return x
     return x + _STEP * x.frac().nan_to_num()  # Whole numbers may be labels or sizes.
 
 
-def _merge(own: dict[Any, Any]) -> dict[Any, Any]:
-    return {key: value for other in gather(own) for key, value in other.items()}
+def _merge(local: dict[Any, Any]) -> dict[Any, Any]:
+    return {key: value for other in gather(local) for key, value in other.items()}

@@ -1,4 +1,4 @@
-"""A fork server for one call of ``gradcheck``, whose ranks then need not import torch.
+"""Starts a fork server for one ``gradcheck`` call, so its ranks don't have to import torch.
 
 The caller itself cannot be forked safely, since it may have threads or have used CUDA. The fork
 server of :mod:`multiprocessing` belongs to the user, and lives as long as the program. Python has

@@ -55,7 +55,7 @@ class Traffic(NamedTuple):
     bytes: int
 
 
-class RankEnded(SystemExit):
+class RankExit(SystemExit):
     """Terminates a rank. It derives from SystemExit so that the thread exits silently."""
 
 
@@ -116,7 +116,7 @@ class World:
         self._random = None if seed is None else random.Random(seed)
         self._buffered = buffered
         # The messages that have no counterpart yet, by (source, destination, is_envelope). Each
-        # queue holds either sends or receives, since a send and a receive would have met.
+        # queue holds either sends or receives, since a send and a receive would have matched.
         self._posted: dict[tuple[int, int, bool], deque[_PostedMessage]] = {}
         self._progress = [_RankProgress() for _ in range(size)]
 
@@ -149,7 +149,7 @@ class World:
                 with torch.inference_mode(inference_enabled), torch.set_grad_enabled(grad_enabled):
                     transport = SimulatedTransport(self, rank)
                     results[rank] = program(transport)
-            except RankEnded:
+            except RankExit:
                 pass
             except BaseException as error:  # noqa: BLE001 - raised in the caller's thread
                 self._fail(rank, error)
@@ -303,7 +303,7 @@ class World:
             self._schedule()
         except BaseException:  # Ctrl-C reaches only this thread, so pass it on to the running rank.
             if self._running < len(threads):
-                _end_thread(threads[self._running])
+                _stop_thread(threads[self._running])
             raise
         finally:
             self.stopping = True
@@ -348,7 +348,7 @@ class World:
     def _await_turn(self, rank: int) -> None:
         self._turns[rank].get()
         if self.stopping:
-            raise RankEnded
+            raise RankExit
 
     def _fail(self, rank: int, error: BaseException) -> None:
         if self._failure is None:
@@ -369,7 +369,7 @@ class World:
                 kind=ExchangeClosed,
             )
         if self.stopping:
-            raise RankEnded
+            raise RankExit
         if self._error is not None:
             raise self._error.kind(self._error.text)
 
@@ -472,10 +472,10 @@ def _first_pending(messages: Sequence[_PostedMessage]) -> _PostedMessage:
     return next(message for message in messages if not message.done)
 
 
-def _end_thread(thread: threading.Thread) -> None:
-    """Raise :class:`RankEnded` in another thread, at its next Python instruction."""
+def _stop_thread(thread: threading.Thread) -> None:
+    """Raise :class:`RankExit` in another thread, at its next Python instruction."""
     thread_id = ctypes.c_ulong(thread.ident or 0)
-    exception = ctypes.py_object(RankEnded)
+    exception = ctypes.py_object(RankExit)
     ctypes.pythonapi.PyThreadState_SetAsyncExc(thread_id, exception)
 
 
@@ -483,7 +483,7 @@ def _end_thread(thread: threading.Thread) -> None:
 
 
 def _diagnose_waits(awaited: Sequence[_PostedMessage]) -> list[Diagnosis]:
-    """Compare the exchange of each waiting rank with its peer's. Return problems and remedies."""
+    """Compare the exchange of each waiting rank with its peer's. Return problems and hints."""
     awaited_by_rank = {message.rank: message for message in awaited}
     diagnoses = []
     for ours in awaited:

@@ -100,7 +100,7 @@ def test_ring_attention_takes_at_most_three_times_the_python_calls_by_hand() -> 
     assert ours["ring"]["python_calls"] <= 3 * by_hand["ring"]["python_calls"]
 
 
-# A row that each part writes only after its largest world size has run.
+# A row that each suite writes only after its largest world size has run.
 LAST_ROWS = {
     "exchange": "| ring of",
     "halos": "| halo alone",
@@ -113,15 +113,15 @@ LAST_ROWS = {
 
 @pytest.mark.matrix
 @pytest.mark.usefixtures("job_directory")
-@pytest.mark.parametrize("part", LAST_ROWS)
-def test_gpu_report(part: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("suite", LAST_ROWS)
+def test_gpu_report(suite: str, tmp_path: Path) -> None:
     page = ROOT / "benchmarks" / "README.md"
     page_before = page.read_text(encoding="utf-8")
     file = tmp_path / "report.md"
 
-    run_command(f"python -m benchmarks --tiny --gpu-report {shlex.quote(str(file))} {part}")
+    run_command(f"python -m benchmarks --tiny --gpu-report {shlex.quote(str(file))} {suite}")
 
     report = file.read_text(encoding="utf-8")
     assert "5 x Emulated GPU" in report
-    assert LAST_ROWS[part] in report
+    assert LAST_ROWS[suite] in report
     assert page.read_text(encoding="utf-8") == page_before

@@ -45,7 +45,7 @@ from collectives.parallel import full_tensor, shard
 from collectives.testing import simulate
 from tests.support import accelerator
 from tests.support.lightning_runners import GroupEnvironment
-from tests.support.samples import Pair, make_trainer, on_ranks, refused
+from tests.support.samples import Pair, assert_rejected, make_trainer, on_ranks
 
 pytestmark = pytest.mark.filterwarnings("ignore:::lightning", "ignore:::pytorch_lightning")
 
@@ -86,7 +86,7 @@ def test_rows_are_in_dataset_order(size: int, count: int, batch_size: int | None
         expect(evaluate(shuffled, exchange), range(count))
         outputs = list(shuffled)
         shuffled.sampler.set_epoch(1)
-        refused("epoch may have changed.*ids=", outputs, shuffled, exchange)
+        assert_rejected("epoch may have changed.*ids=", outputs, shuffled, exchange)
 
 
 @pytest.mark.parametrize("mode", [torch.enable_grad, torch.inference_mode])
@@ -244,7 +244,7 @@ def test_lengths_never_decide_between_samples_and_fields(batch_size: int, rows: 
         loader = numbers(exchange, 8, batch_size)
         for step in unclear:
             message = r"samples or fields.*for mask in masks.*list\(targets\).*tuple\(batch\)"
-            refused(message, [step(x) for x in loader], loader, exchange)
+            assert_rejected(message, [step(x) for x in loader], loader, exchange)
         # These are the remedies.
         outputs = [(records(x), (x, -x), ({"a": x}, {"b": x})) for x in loader]
         x = torch.arange(8)
@@ -300,7 +300,7 @@ def test_paths_and_arrays_of_strings(parts: list[list[int]], batch_size: int | N
             assert result["zipped"] == files
             assert result["records"] == records
             outputs = [[{"names": names}] * len(index) for index in loader]
-            refused(r"of dtype <U11.*tolist\(\)", outputs, loader, exchange)
+            assert_rejected(r"of dtype <U11.*tolist\(\)", outputs, loader, exchange)
             remedied = [[{"names": names.tolist()}] * len(index) for index in loader]
             assert (
                 gather_samples(remedied, exchange, loader=loader) == [{"names": names.tolist()}] * 5
@@ -315,7 +315,7 @@ def test_dates_travel_as_strings(unit: str) -> None:
     def _(exchange: Exchange) -> None:
         loader = numbers(exchange, 7, batch_size=2)
         outputs = [dates[index.tolist()] for index in loader]
-        refused(rf"dtype datetime64\[{unit}\].*astype\(str\)", outputs, loader, exchange)
+        assert_rejected(rf"dtype datetime64\[{unit}\].*astype\(str\)", outputs, loader, exchange)
         result = gather_samples([x.astype(str) for x in outputs], exchange, loader=loader)
         assert repr(result.astype("datetime64")) == repr(dates)
 
@@ -356,7 +356,7 @@ def test_samples_that_were_not_evaluated_have_no_row() -> None:
         expect(evaluate(split(exchange, 10, drop_last=True), exchange), range(8))
         loader = split(exchange, 10)
         first, _, last = loader
-        refused("1 outputs for 3 batches.*ids=", [first], loader, exchange)
+        assert_rejected("1 outputs for 3 batches.*ids=", [first], loader, exchange)
         expect(gather_samples([first, None, last], exchange, loader=loader), [0, 1, 2, 3, 8, 9])
 
 
@@ -376,7 +376,9 @@ def test_ranks_that_split_each_sample(shape: tuple[int, int]) -> None:
         sampler = distributed_sampler(dataset, exchange, replicate="cp")
         loader = DataLoader(dataset, batch_size=2, sampler=sampler)
         outputs = [{**batch, "x": shard(batch["x"], exchange, {1: "cp"})} for batch in loader]
-        refused(r"\['x'\] has a ShardedTensor.*parallel.full_tensor", outputs, loader, exchange)
+        assert_rejected(
+            r"\['x'\] has a ShardedTensor.*parallel.full_tensor", outputs, loader, exchange
+        )
         expect(gather_samples([full_tensor(x) for x in outputs], exchange, loader=loader), range(7))
 
     simulate(shape[0] * shape[1], program)
@@ -421,7 +423,7 @@ def test_wrong_outputs_on_one_rank(message: str, change: Callable[[Any], Any]) -
             outputs = change(outputs)
         if len(outputs) == 1:
             outputs.append(None)
-        refused(f"on rank 1, .*{message}", outputs, loader, exchange)
+        assert_rejected(f"on rank 1, .*{message}", outputs, loader, exchange)
 
 
 @pytest.mark.ranks(2)
@@ -429,7 +431,7 @@ def test_other_objects_name_all_gather_object(rank: int) -> None:
     exchange = Exchange(Ring, RawDDPAdapter())
     loader = DataLoader(samples(2), sampler=[rank])
     outputs = [[{rank}]]
-    refused("of type set.*torch.distributed.all_gather_object", outputs, loader, exchange)
+    assert_rejected("of type set.*torch.distributed.all_gather_object", outputs, loader, exchange)
     gathered = [None, None]
     dist.all_gather_object(gathered, outputs)
     assert repr(gathered) == "[[[{0}]], [[{1}]]]"
@@ -441,7 +443,7 @@ def test_ranks_without_outputs() -> None:
         loader = DataLoader(samples(1), sampler=[[0], []][exchange.rank])
         assert gather_samples([None], exchange, loader=loader) is None
         outputs = [Pair(batch["x"], batch["file"]) for batch in loader]
-        refused("rank 1 has no output.*plain dicts", outputs, loader, exchange)
+        assert_rejected("rank 1 has no output.*plain dicts", outputs, loader, exchange)
 
 
 class Stream(IterableDataset[int]):
@@ -462,7 +464,7 @@ def test_wrong_loader_on_one_rank(message: str, loader: Any) -> None:
     @on_ranks(2)
     def _(exchange: Exchange) -> None:
         own = loader if exchange.rank == 1 else split(exchange)
-        refused(f"on rank 1, .*{message}", [None, None], own, exchange)
+        assert_rejected(f"on rank 1, .*{message}", [None, None], own, exchange)
 
 
 def test_ranks_with_data_of_their_own_lose_no_samples() -> None:
@@ -483,7 +485,7 @@ def test_ranks_with_data_of_their_own_lose_no_samples() -> None:
             (r"once, got \[0, 0\]", DataLoader(own, sampler=DistributedSampler(own, 1, 0))),
         ]
         for message, loader in cases:
-            refused(f"{message}.*ids=", list(loader), loader, exchange)
+            assert_rejected(f"{message}.*ids=", list(loader), loader, exchange)
         expect(gather_samples(list(DataLoader(own)), exchange, ids=indices), range(8))
 
 
@@ -493,12 +495,14 @@ def test_samplers_that_do_not_divide_the_dataset() -> None:
         loader: Any = split(exchange, shuffle=True)
         outputs = list(loader)
         loader.sampler.seed = exchange.rank
-        refused("the samplers differ.*seed=0.*seed=1", outputs, loader, exchange)
+        assert_rejected("the samplers differ.*seed=0.*seed=1", outputs, loader, exchange)
         loader = DataLoader(samples(8), sampler=DistributedSampler(samples(8), 4, exchange.rank))
         missing = r"num_replicas=4.* once, got \[0, 1\], so samples are missing(?!.*ids=)"
-        refused(missing, list(loader), loader, exchange)
+        assert_rejected(missing, list(loader), loader, exchange)
         loader = DataLoader(samples(8), sampler=DistributedSampler(samples(8), 1, 0))
-        refused(r"num_replicas=1.* once, got \[0, 0\].*ids=", list(loader), loader, exchange)
+        assert_rejected(
+            r"num_replicas=1.* once, got \[0, 0\].*ids=", list(loader), loader, exchange
+        )
 
 
 # ---- samplers with a state -----------------------------------------------------------------------
@@ -537,7 +541,7 @@ def test_a_changing_order_is_refused_and_no_state_changes(kind: str, count: int)
     for _ in range(10):  # Two samples often come in the same order twice.
         outputs = [batch for batch in loader]  # noqa: C416 - list() would call len().
         before = random_states(generator)
-        refused("has yielded is unknown.*ids=", outputs, loader, exchange)
+        assert_rejected("has yielded is unknown.*ids=", outputs, loader, exchange)
         assert random_states(generator) == before
 
 
@@ -605,7 +609,7 @@ def test_3250_samples_on_4_ranks_give_3250_rows_in_order(namespace: str) -> None
         gather_samples(outputs, module.exchange, loader=trainer.predict_dataloaders), range(3250)
     )
     assert trainer.predict_dataloaders.batch_sampler.seen_batch_indices is seen
-    refused("26 outputs for 102 batches", outputs, loader, module.exchange)
+    assert_rejected("26 outputs for 102 batches", outputs, loader, module.exchange)
 
 
 @pytest.mark.slow
@@ -636,14 +640,16 @@ def test_batch_limits_and_samplers_under_a_trainer(rank: int) -> None:
         expect(module.results.pop(), range(7))
     trainer = make_trainer(namespace, use_distributed_sampler=False)
     outputs = trainer.predict(module, even_steps(uneven, exchange))
-    refused('dropped 5 of 6 batches.*when="last"', outputs, trainer.predict_dataloaders, exchange)
+    assert_rejected(
+        'dropped 5 of 6 batches.*when="last"', outputs, trainer.predict_dataloaders, exchange
+    )
     idle = DataLoader(dataset, sampler=[[], range(7)][rank])
     trainer.test(module, even_steps(idle, exchange, when="last"), verbose=False)
     expect(module.results.pop(), range(7))
 
     trainer = make_trainer(namespace)
     outputs = trainer.predict(module, [plain, backward])
-    refused("expected one plain DataLoader", outputs, trainer.predict_dataloaders, exchange)
+    assert_rejected("expected one plain DataLoader", outputs, trainer.predict_dataloaders, exchange)
     for own, loader in zip(outputs, trainer.predict_dataloaders, strict=True):
         expect(gather_samples(own, exchange, loader=loader), range(7))
 
@@ -663,7 +669,9 @@ def test_a_trainer_notices_missing_outputs() -> None:
     module = make_module("lightning.pytorch")
     trainer = make_trainer("lightning.pytorch")
     outputs = trainer.predict(module, DataLoader(samples(8)))
-    refused("3 outputs for 4 batches", outputs[1:], trainer.predict_dataloaders, module.exchange)
+    assert_rejected(
+        "3 outputs for 4 batches", outputs[1:], trainer.predict_dataloaders, module.exchange
+    )
 
 
 @pytest.mark.ranks(3)
@@ -685,7 +693,7 @@ def test_fabric() -> None:
     even = fabric.setup_dataloaders(even_steps(shuffled, exchange))
     for wrapped in (loader, loader, even, even_steps(fabric.setup_dataloaders(shuffled), exchange)):
         outputs: list[Any] = list(wrapped)
-        refused("the sampler shuffles.*ids=", outputs, wrapped, exchange)
+        assert_rejected("the sampler shuffles.*ids=", outputs, wrapped, exchange)
         expect(gather_samples(outputs, exchange, ids=[x["file"] for x in outputs]), range(7))
 
 

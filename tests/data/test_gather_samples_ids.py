@@ -34,7 +34,7 @@ from adapters.lightning import LightningAdapter
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring, gather_samples
 from collectives.errors import ArgumentError, ExchangeMismatch
-from tests.support.samples import Pair, make_trainer, on_ranks, refused
+from tests.support.samples import Pair, assert_rejected, make_trainer, on_ranks
 
 pytestmark = pytest.mark.filterwarnings(
     "ignore:::lightning", "ignore:::torchdata", "ignore:This DataLoader will create"
@@ -433,7 +433,7 @@ def test_padding(parts: list[list[int]]) -> None:
         ids = parts[exchange.rank]
         loader = DataLoader(data, batch_size=2, sampler=ids, collate_fn=tokenize)
         outputs = list(loader)
-        refused("rows of shape.*pass padding_value=", outputs, loader, exchange)
+        assert_rejected("rows of shape.*pass padding_value=", outputs, loader, exchange)
         with pytest.raises(ArgumentError, match="bool, which cannot hold padding_value=-100"):
             gather_samples(outputs, exchange, ids=ids, padding_value=-100)
 

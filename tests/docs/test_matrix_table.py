@@ -14,12 +14,12 @@ import pytest
 from tests.support.cells import RUNTIMES
 
 MATRIX = Path(__file__).parents[1] / "matrix"
-ABSENT = "\N{EN DASH}"  # The runtime does not have the feature.
+NOT_AVAILABLE = "\N{EN DASH}"  # The runtime does not have the feature.
 # A cell whose tests all have one of these markers has the symbol of that marker.
 SYMBOLS = {"matrix": "\N{DAGGER}", "accelerator": "\N{DOUBLE DAGGER}"}
 SYMBOL = f"[{''.join(SYMBOLS.values())}]"
 UNSUPPORTED = re.compile(rf'no{SYMBOL}?: [^"]+, "([^"]+)"')  # Captures the quoted error.
-CELL = re.compile(rf"yes{SYMBOL}?|{UNSUPPORTED.pattern}|{ABSENT}")
+CELL = re.compile(rf"yes{SYMBOL}?|{UNSUPPORTED.pattern}|{NOT_AVAILABLE}")
 
 
 def rows() -> list[list[str]]:
@@ -58,7 +58,7 @@ def test_table_lists_exactly_the_tested_cells_with_their_symbols() -> None:
         (feature, runtime): set(re.findall(SYMBOL, cell))
         for feature, *cells in rows()
         for runtime, cell in zip(RUNTIMES, cells, strict=True)
-        if cell != ABSENT
+        if cell != NOT_AVAILABLE
     }
 
 
@@ -66,7 +66,7 @@ def test_table_is_well_formed() -> None:
     table = rows()
     assert [cell for _, *cells in table for cell in cells if not CELL.fullmatch(cell)] == []
     assert [row for row in table if len(row) != 1 + len(RUNTIMES)] == []
-    assert [row for row in table if set(row[1:]) == {ABSENT}] == []
+    assert [row for row in table if set(row[1:]) == {NOT_AVAILABLE}] == []
     assert [feature for feature, n in Counter(row[0] for row in table).items() if n > 1] == []
 
 

@@ -18,7 +18,7 @@ from tests.support.docs import ROOT, run_command
 
 
 @pytest.mark.ranks(1, 2, 3, 4, 5)
-def test_copied_loss_lacks_only_the_gradients_from_other_ranks(
+def test_copied_loss_is_missing_only_the_gradients_from_other_ranks(
     rank: int, world_size: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(demo, "BATCH_SIZE", 2 * world_size)

@@ -83,11 +83,11 @@ def check_runtimes(rank: int, world_size: int, **options: Any) -> None:
 
 
 @pytest.mark.ranks(3, 4, timeout=120)
-def test_gradients_match_one_process(rank: int, world_size: int) -> None:
+def test_gradients_match_single_process(rank: int, world_size: int) -> None:
     check_runtimes(rank, world_size, accelerator="cpu", plugins=[GroupEnvironment()])
 
 
 @pytest.mark.slow
 @accelerator.ranks(2, group=False)
-def test_gradients_match_one_process_on_an_accelerator(rank: int, world_size: int) -> None:
+def test_gradients_match_single_process_on_an_accelerator(rank: int, world_size: int) -> None:
     check_runtimes(rank, world_size, accelerator="gpu")

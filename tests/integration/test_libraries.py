@@ -43,7 +43,7 @@ def container(request: pytest.FixtureRequest, tensordict: Any) -> Any:
 
 @SIZES
 @pytest.mark.parametrize("case", NAMES)
-def test_non_tensor_entries_travel_in_a_dict(size: int, case: str, container: Any) -> None:
+def test_non_tensor_entries_are_sent_in_a_dict(size: int, case: str, container: Any) -> None:
     def program(adapter: Adapter) -> None:
         exchange = Exchange(Ring, adapter)
         batch = container(y=torch.ones(2), extra=NAMES[case](exchange.rank), batch_size=[2])
@@ -97,7 +97,7 @@ def test_number_of_batch_dimensions_is_compared(container: Any) -> None:
         simulate(2, program)
 
 
-def test_batch_size_that_no_tensor_shows_is_refused(tensordict: Any) -> None:
+def test_batch_size_that_no_tensor_shows_is_rejected(tensordict: Any) -> None:
     def program(adapter: Adapter) -> None:
         exchange = Exchange(Ring, adapter)
         lazy = tensordict.lazy_stack([tensordict.TensorDict(y=torch.ones(3))] * 2)
@@ -140,9 +140,9 @@ def test_conversion_of_configurations(size: int) -> None:
         exchange = Exchange(Ring, adapter)
         args = Namespace(seed=exchange.rank, layers=[1, 2])
         config = omegaconf.create({"seed": exchange.rank, "layers": [1, "${seed}"]})
-        for refused in (args, config):
+        for rejected in (args, config):
             with pytest.raises(ArgumentError, match="a dict"):
-                exchange.broadcast(refused, 0)
+                exchange.broadcast(rejected, 0)
         assert Namespace(**exchange.broadcast(vars(args), 0)) == Namespace(seed=0, layers=[1, 2])
         plain = exchange.broadcast(omegaconf.to_container(config, resolve=True), 0)
         assert omegaconf.create(plain).layers == [1, 0]

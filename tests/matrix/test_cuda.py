@@ -130,7 +130,7 @@ def with_compat(module: Question, to_left: Tensor, to_right: Tensor) -> tuple[Te
     return from_left, from_right
 
 
-def in_one_process(_: Question, to_left: Tensor, to_right: Tensor) -> tuple[Tensor, Tensor]:
+def in_single_process(_: Question, to_left: Tensor, to_right: Tensor) -> tuple[Tensor, Tensor]:
     return to_right.roll(1, 0), to_left.roll(-1, 0)
 
 
@@ -163,7 +163,7 @@ class Question(pl.LightningModule):
 @accelerator.ranks(4, group=False)
 def test_original_question(rank: int, exchange_function: ExchangeFunction) -> None:
     batches: Any = torch.randn(3, 4, 5, 8)  # The dimensions are step, rank, sample and feature.
-    expected = Question(in_one_process)
+    expected = Question(in_single_process)
     optimizer = expected.configure_optimizers()
     for batch in batches:
         optimizer.zero_grad()

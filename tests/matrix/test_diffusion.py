@@ -148,7 +148,7 @@ UNPATCHIFY = {"cogvideox": ["clone"], "hunyuan-video": ["clone"]}
 
 @pytest.mark.parametrize("size", [2, 3])
 @pytest.mark.parametrize("name", JOBS)
-def test_step_matches_one_process(
+def test_step_matches_single_process(
     name: str, size: int, record_property: Callable[[str, object], None]
 ) -> None:
     torch.manual_seed(0)
@@ -179,7 +179,7 @@ def wan_and_videos() -> tuple[nn.Module, list[tuple[Tensor, Tensor]]]:
     return diffusion.wan_transformer(), videos
 
 
-def train_in_one_process(
+def train_in_single_process(
     model: nn.Module, videos: Any, *, replicas: int, accumulated: int
 ) -> nn.Module:
     """Train an unconverted copy on the videos and the noise of all replicas."""
@@ -215,22 +215,22 @@ def assert_same_update(actual: nn.Module, expected: nn.Module, initial: nn.Modul
     assert relative_error(update, expected_update) < TOLERANCE
 
 
-def stock_trainer(**options: Any) -> Any:
+def builtin_trainer(**options: Any) -> Any:
     return make_runtime("Trainer", use_distributed_sampler=True, **options)
 
 
 @pytest.mark.ranks(2, 4, timeout=250)
 @pytest.mark.parametrize("accumulated", [1, 2])
-def test_training_and_resuming_match_one_process(
+def test_training_and_resuming_match_single_process(
     rank: int, world_size: int, accumulated: int, tmp_path: Path
 ) -> None:
     initial, videos = wan_and_videos()
     replicas = world_size // 2
-    expected = train_in_one_process(initial, videos, replicas=replicas, accumulated=accumulated)
+    expected = train_in_single_process(initial, videos, replicas=replicas, accumulated=accumulated)
     torch.manual_seed(rank)  # The recipe must not depend on the default generators.
 
     def fit(epochs: int, checkpoint: Path | None = None) -> Any:
-        trainer = stock_trainer(max_epochs=epochs, accumulate_grad_batches=accumulated)
+        trainer = builtin_trainer(max_epochs=epochs, accumulate_grad_batches=accumulated)
         module = guide_module(initial, videos, replicas=replicas, shards=2)
         trainer.fit(module, ckpt_path=checkpoint)
         assert module.exchange.stats()["bytes_sent"] > 0
@@ -243,7 +243,7 @@ def test_training_and_resuming_match_one_process(
 
 # ---- noise and timesteps -------------------------------------------------------------------------
 
-REMEDY = r"different samples.*noise or timesteps.*torch\.Generator.*generator="
+HINT = r"different samples.*noise or timesteps.*torch\.Generator.*generator="
 
 
 def fit_with_default_generator(replicas: int) -> Tensor:
@@ -261,14 +261,14 @@ def fit_with_default_generator(replicas: int) -> Tensor:
         return mse_loss(velocity, noise - latents)
 
     module.training_step = training_step
-    stock_trainer().fit(module)
+    builtin_trainer().fit(module)
     return torch.cat(drawn)
 
 
 @pytest.mark.ranks(2, 4, timeout=250)
 def test_default_generator_without_a_common_seed_raises(rank: int, world_size: int) -> None:
     torch.manual_seed(rank)  # Unlike launched processes, forked ones inherit one seed.
-    with pytest.raises(ExchangeMismatch, match=REMEDY):
+    with pytest.raises(ExchangeMismatch, match=HINT):
         fit_with_default_generator(replicas=world_size // 2)
 
 
@@ -295,7 +295,7 @@ def test_any_input_that_differs_raises(name: str, dtype: torch.dtype) -> None:
         model = split_tokens(copy.deepcopy(original), exchange, "patch_embedding")
         inputs = {key: values[0] for key, values in candidates.items()}
         inputs[name] = candidates[name][exchange.rank]
-        with pytest.raises(ExchangeMismatch, match=REMEDY):
+        with pytest.raises(ExchangeMismatch, match=HINT):
             model(**inputs)
 
     simulate(2, program)
@@ -313,7 +313,7 @@ def test_shard_compares_a_tensor_that_only_the_loss_uses() -> None:
     def program(adapter: Adapter) -> Tensor:
         exchange = Exchange(Ring, adapter)
         model = split_tokens(copy.deepcopy(original), exchange, "patch_embedding")
-        with pytest.raises(ExchangeMismatch, match=REMEDY):
+        with pytest.raises(ExchangeMismatch, match=HINT):
             shard(masks[exchange.rank], exchange, {2: "ring"})
         return loss(model, shard(masks[0], exchange, {2: "ring"}))
 
@@ -364,7 +364,7 @@ def assert_same_frames(actual: Any, expected: Any, output_type: str) -> None:
 
 @pytest.mark.parametrize(("output_type", "size"), [("pt", 2), ("pt", 3), ("np", 2), ("pil", 3)])
 @pytest.mark.parametrize("name", PIPELINES)
-def test_pipeline_generates_the_frames_of_one_process(
+def test_pipeline_generates_the_frames_of_single_process(
     name: str, output_type: str, size: int
 ) -> None:
     torch.manual_seed(0)
@@ -396,7 +396,7 @@ def test_pipeline_in_real_processes_needs_a_common_seed(rank: int) -> None:
     PIPELINES["wan"].convert(pipe, Exchange(Ring, RawDDPAdapter()))
 
     torch.manual_seed(rank)
-    with pytest.raises(ExchangeMismatch, match=REMEDY):
+    with pytest.raises(ExchangeMismatch, match=HINT):
         pipe(**arguments)
     assert_same_frames(generate(pipe, arguments, "np"), expected, "np")
 

@@ -299,7 +299,7 @@ def test_port_in_use_raises(runtime: str, busy_port: int, tmp_path: Path) -> Non
 
 @pytest.mark.matrix
 @runtimes(PORT_IN_USE)
-def test_remedies_for_a_port_in_use(runtime: str, busy_port: int, tmp_path: Path) -> None:
+def test_fixes_for_a_port_in_use(runtime: str, busy_port: int, tmp_path: Path) -> None:
     save_readme_script(runtime, tmp_path)
     with socket.socket() as reservation:
         # The job can listen on the reserved port, because both sockets set SO_REUSEADDR.
@@ -337,21 +337,21 @@ def run_on_both_hosts(cluster: Cluster, *arguments: str, options: Sequence[str] 
         for r in RUNTIMES
     ],
 )
-def test_training_on_two_hosts(runtime: str, cluster: Cluster, tmp_path: Path) -> None:
+def test_training_on_two_nodes(runtime: str, cluster: Cluster, tmp_path: Path) -> None:
     run_on_both_hosts(cluster, *TRAIN, runtime, str(tmp_path))
     check_reports(tmp_path, size=4)
 
 
 @pytest.mark.matrix
 @pytest.mark.cell("rank_local on two hosts (emulated)", "lightning")
-def test_experts_on_two_hosts(cluster: Cluster, tmp_path: Path) -> None:
+def test_experts_on_two_nodes(cluster: Cluster, tmp_path: Path) -> None:
     run_on_both_hosts(cluster, "-m", "tests.support.rank_local_script", str(tmp_path))
     assert (tmp_path / "MeshExperts.ckpt").is_file()  # The script has resumed from it.
 
 
 @pytest.mark.matrix
 @pytest.mark.cell(ELASTIC, "raw")
-def test_two_hosts_restart_after_a_rank_is_killed(cluster: Cluster, tmp_path: Path) -> None:
+def test_two_nodes_restart_after_a_rank_is_killed(cluster: Cluster, tmp_path: Path) -> None:
     # Restarts require a dynamic rendezvous.
     options = ["--max-restarts=1", "--rdzv-backend=c10d", "--rdzv-endpoint=host0", "--rdzv-id=job"]
     run_on_both_hosts(cluster, *TRAIN, "raw", str(tmp_path), options=options)
@@ -371,5 +371,5 @@ def test_doctor_under_torchrun(tmp_path: Path) -> None:
 
 @pytest.mark.matrix
 @pytest.mark.cell("doctor", "raw")
-def test_doctor_on_two_hosts(cluster: Cluster) -> None:
+def test_doctor_on_two_nodes(cluster: Cluster) -> None:
     assert "doctor: no problems" in run_on_both_hosts(cluster, *DOCTOR)

@@ -29,7 +29,7 @@ def test_one_different_sample_raises_on_every_rank() -> None:
     simulate(4, program)
 
 
-def test_sampled_weights_cover_the_first_and_the_last_trained_layers() -> None:
+def test_sampled_weights_cover_the_first_and_the_last_trainable_layers() -> None:
     model = torch.nn.Sequential(*(torch.nn.Linear(64, 64) for _ in range(9)))
     before = sample_weights(model)
     assert before.numel() < 3000

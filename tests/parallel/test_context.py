@@ -27,7 +27,7 @@ from tests.support.context_jobs import (
     TOKENS,
     check,
     meshes,
-    refuses_gathers,
+    rejects_gathers,
     run,
     sharded_if_converted,
 )
@@ -77,7 +77,7 @@ def test_invalid_calls_are_rejected() -> None:
 
 
 @meshes
-@refuses_gathers
+@rejects_gathers
 def test_vision_transformer(shape: tuple[int, int]) -> None:
     def job(model: Any, x: Tensor) -> tuple[Tensor, ...]:
         images = (x[:, None, :20, None] * x[:, None, None, 20:40]).sin()
@@ -98,12 +98,12 @@ def next_token_loss(model: Any, x: Tensor) -> tuple[Tensor, ...]:
 
 
 @meshes
-@refuses_gathers
+@rejects_gathers
 def test_model_outside_transformers(shape: tuple[int, int]) -> None:
     check(NanoGPT(), next_token_loss, shape, convert_nanogpt)
 
 
-@refuses_gathers
+@rejects_gathers
 def test_kv_cache_and_different_batches_with_an_embedding() -> None:
     original, tokens = NanoGPT(), TOKENS[0]
     set_gather_debug_mode("ignore")
@@ -122,7 +122,7 @@ def test_kv_cache_and_different_batches_with_an_embedding() -> None:
     simulate(3, program)
 
 
-@refuses_gathers
+@rejects_gathers
 def test_a_convolutional_embedding_is_sharded_by_positions() -> None:
     from transformers import CLIPVisionModel
 
@@ -140,7 +140,7 @@ def test_a_convolutional_embedding_is_sharded_by_positions() -> None:
         context_parallel(small_model("wav2vec2", ""), Exchange(Ring, RawDDPAdapter(alone=True)))
 
 
-@refuses_gathers
+@rejects_gathers
 def test_unused_embedding_is_reported() -> None:
     model = small_model("bert", "", is_decoder=False)
 
@@ -153,7 +153,7 @@ def test_unused_embedding_is_reported() -> None:
 
 
 @accelerator.ranks(3)
-@refuses_gathers
+@rejects_gathers
 def test_on_an_accelerator() -> None:
     exchange, device = Exchange(Ring, RawDDPAdapter()), accelerator.device()
     tokens, mask = TOKENS[0].to(device), MASK.to(device)

@@ -199,7 +199,7 @@ class Module(LightningModule):
 
 @pytest.mark.filterwarnings("ignore::UserWarning")  # Lightning advises on workers.
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_checkpoint_runs_in_one_process(kind: str, tmp_path: Path) -> None:
+def test_a_checkpoint_runs_in_single_process(kind: str, tmp_path: Path) -> None:
     data: Any = X
     trainer = Trainer(max_steps=1, barebones=True, accelerator="cpu")
     trainer.fit(Module(kind), DataLoader(data))
@@ -238,7 +238,7 @@ def test_a_missing_process_group_is_not_hidden(kind: str, monkeypatch: pytest.Mo
     assert_plain(remove_parallelism(model)(X))
 
 
-def test_a_refused_conversion_changes_nothing() -> None:
+def test_a_rejected_conversion_changes_nothing() -> None:
     model = copy.deepcopy(MODEL)
     exchange = Exchange(Ring, RawDDPAdapter())
     with pytest.raises(ArgumentError):

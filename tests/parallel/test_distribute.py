@@ -75,7 +75,7 @@ class Allocations(TorchDispatchMode):
     def __init__(self) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
         self.largest_bytes = 0
-        self.has_whole_field = False
+        self.has_full_field = False
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if any(issubclass(cls, ShardedTensor) for cls in types):
@@ -84,13 +84,13 @@ class Allocations(TorchDispatchMode):
         for x in tree_leaves((args, result)):
             if type(x) is Tensor and not x.is_meta and 0 not in x.stride():
                 self.largest_bytes = max(self.largest_bytes, x.untyped_storage().nbytes())
-                self.has_whole_field |= x.shape[-2:] == FIELD.shape[-2:]
+                self.has_full_field |= x.shape[-2:] == FIELD.shape[-2:]
         return result
 
 
 @pytest.mark.sample("([0, 20, 16],)")
 @pytest.mark.parametrize("cuts", CUTS, ids=str)
-def test_unet_has_the_gradients_of_one_process_without_the_whole_field(cuts: Cuts) -> None:
+def test_unet_has_the_gradients_of_single_process_without_the_full_field(cuts: Cuts) -> None:
     original = make_unet()
 
     def program(adapter: Adapter) -> tuple[Tensor, Allocations]:
@@ -105,13 +105,13 @@ def test_unet_has_the_gradients_of_one_process_without_the_whole_field(cuts: Cut
     size = mesh_of(cuts).size
     with gather_debug_mode("error"):
         results = simulate(size, program)
-    with Allocations() as whole:
+    with Allocations() as full:
         cross_entropy(original(FIELD), LABELS).backward()
     mean = torch.stack([gradients for gradients, _ in results]).mean(0)
     assert relative_error(mean, flat_gradients(original)) < 1e-10
     for _, allocations in results:
-        assert allocations.has_whole_field == (size == 1)
-        assert allocations.largest_bytes <= whole.largest_bytes * (1 / size + 0.12)
+        assert allocations.has_full_field == (size == 1)
+        assert allocations.largest_bytes <= full.largest_bytes * (1 / size + 0.12)
 
 
 class Segmenter(LightningModule):
@@ -238,13 +238,13 @@ class Masked(LightningModule):
         self.exchange = Exchange(Ring, LightningAdapter(self))
         self.weight = nn.Parameter(torch.ones(()))
         self.rows = slice(rank, rank + 1) if storage == "whole buffer" else slice(None)
-        whole = torch.tensor([1.0, 2.0])
+        full = torch.tensor([1.0, 2.0])
         if storage == "attribute":
-            self.mask = whole[rank, None].clone()
+            self.mask = full[rank, None].clone()
         elif storage == "whole buffer":
-            self.register_buffer("mask", whole)
+            self.register_buffer("mask", full)
         else:
-            self.register_buffer("mask", whole[rank, None].clone())
+            self.register_buffer("mask", full[rank, None].clone())
 
     def forward(self) -> Tensor:
         mask = from_local(self.mask[self.rows].expand(2, -1), self.exchange, {1: "ring"})
@@ -261,7 +261,7 @@ class Masked(LightningModule):
 @pytest.mark.filterwarnings("ignore::UserWarning")  # Lightning advises on workers.
 @pytest.mark.ranks(2, timeout=60)
 @pytest.mark.parametrize("loop", ["Trainer", "plain"])
-def test_rows_that_ddp_has_overwritten_are_refused(rank: int, loop: str) -> None:
+def test_rows_that_ddp_has_overwritten_are_rejected(rank: int, loop: str) -> None:
     def run(storage: str) -> None:
         model = Masked(storage, rank)
         if loop == "Trainer":
@@ -334,7 +334,7 @@ def test_all_ranks_agree_on_the_memory_format(channels_last: tuple[int, ...]) ->
     assert simulate(3, program) == [expected.stride()] * 3
 
 
-def test_a_rank_whose_rows_are_constant_takes_part_in_backward() -> None:
+def test_a_rank_whose_rows_do_not_require_grad_takes_part_in_backward() -> None:
     cuts = ([20, 0, 16],)
     full = FIELD.clone().requires_grad_()
     full.diff(dim=2).square().sum().backward()
@@ -380,7 +380,7 @@ class Sandwich(nn.Module):
 
 
 @pytest.mark.ranks(1, 2, 3)
-def test_local_means_under_ddp_have_the_gradient_of_one_process(world_size: int) -> None:
+def test_local_means_under_ddp_have_the_gradient_of_single_process(world_size: int) -> None:
     exchange = Exchange(Ring, RawDDPAdapter())
     model = Sandwich()
     expected = Sandwich()

@@ -111,7 +111,7 @@ def test_conversion_preserves_state_and_can_be_pickled() -> None:
 
 @pytest.mark.filterwarnings("ignore:.*torch.jit")
 @pytest.mark.parametrize("is_bound_again", [False, True])
-def test_export_and_trace_in_one_process(is_bound_again: bool) -> None:
+def test_export_and_trace_in_single_process(is_bound_again: bool) -> None:
     original = ResNet().eval()
     model: Any = convert(copy.deepcopy(original), Exchange(Ring(4), RawDDPAdapter()))
     model = pickle.loads(pickle.dumps(model))
@@ -252,7 +252,7 @@ def test_dropout_masks_are_consistent_without_a_common_seed(
 
 
 @pytest.mark.ranks(3)
-def test_ranks_draw_the_same_crop_from_python_and_numpy(rank: int) -> None:
+def test_ranks_sample_the_same_crop_from_python_and_numpy(rank: int) -> None:
     def seed(value: int) -> None:
         random.seed(value)
         np.random.seed(value)

@@ -76,7 +76,7 @@ def replica_of(exchange: Exchange[Mesh]) -> tuple[Tensor, Tensor]:
 @pytest.mark.sample("ranks=2")
 @pytest.mark.filterwarnings("ignore::UserWarning")  # torchmetrics warns about its memory use.
 @pytest.mark.ranks(2, 3, 4)
-def test_the_sync_function_gives_the_result_of_one_process(world_size: int) -> None:
+def test_the_sync_function_gives_the_result_of_single_process(world_size: int) -> None:
     expected = evaluate(SCORES, LABELS, sync_on_compute=False)
     for mesh in MESHES[world_size]:
         exchange = Exchange(mesh, RawDDPAdapter())
@@ -158,14 +158,14 @@ def test_the_check_has_no_side_effects_and_misses_no_small_count() -> None:
         results.append(metric.compute()["value"])
     assert results[0] == results[1]
 
-    for refused in (SumMetric(), NeedsTwoSamples()):
-        refused.update(torch.tensor([1e-9]))
+    for rejected in (SumMetric(), NeedsTwoSamples()):
+        rejected.update(torch.tensor([1e-9]))
         with pytest.raises(ArgumentError, match="equal states"):
-            refused.compute()
+            rejected.compute()
 
 
 @pytest.mark.ranks(4)
-def test_the_sync_function_refuses_states_that_it_does_not_see() -> None:
+def test_the_sync_function_rejects_states_that_it_does_not_see() -> None:
     exchange = Exchange(Mesh((2, 2), axes=("data", "y")), RawDDPAdapter())
     metric = SumMetric(dist_sync_fn=metric_sync_fn(exchange, replicate="y"))
     metric.add_state("masks", default=[])
@@ -176,14 +176,14 @@ def test_the_sync_function_refuses_states_that_it_does_not_see() -> None:
 
 
 @pytest.mark.ranks(4)
-def test_the_sync_function_refuses_a_subgroup_and_its_remedy_works() -> None:
+def test_the_sync_function_rejects_a_subgroup_and_its_fix_works() -> None:
     mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("data", "y"))
     exchange = Exchange.from_device_mesh(mesh["y"])
     total = shard(torch.ones(6), exchange, {0: "y"}).sum()
-    refused = SumMetric(dist_sync_fn=metric_sync_fn(exchange))
-    refused.update(total)
+    rejected = SumMetric(dist_sync_fn=metric_sync_fn(exchange))
+    rejected.update(total)
     with pytest.raises(ArgumentError, match="process_group= of the data-parallel axis"):
-        refused.compute()
+        rejected.compute()
     hint = SumMetric(process_group=mesh.get_group("data"))
     hint.update(total)
     assert hint.compute() == 12

@@ -43,7 +43,7 @@ TOKENS = make_batch("plain", batch_size=4)["input_ids"].view(2, 2, 41)
 MASK = make_batch("padded")["attention_mask"]
 meshes = pytest.mark.parametrize("shape", [(1, 2), (1, 3), (2, 2)], ids=str)
 # This decorator allows gathers of one number per token, but not of activations.
-refuses_gathers = gather_debug_mode("error", 2048)
+rejects_gathers = gather_debug_mode("error", 2048)
 
 
 def run(job: Job, model: Any, tokens: Tensor) -> tuple[Any, Tensor]:

@@ -14,7 +14,7 @@ from collectives.testing import simulate
 
 
 class ShardConv1d(nn.Conv1d):
-    """Convolves this rank's part of a line, as ``nn.Conv1d(..., 3, padding=1)`` does the whole."""
+    """Convolves this rank's shard of a line, like ``nn.Conv1d(..., 3, padding=1)`` on all of it."""
 
     def __init__(self, exchange: Exchange, in_channels: int = 1, out_channels: int = 1) -> None:
         super().__init__(in_channels, out_channels, kernel_size=3)

@@ -16,18 +16,18 @@ def check_global_mean(adapter: Adapter, mask_dims: int, has_exchange: bool) -> N
     """Check the value and two derivatives. Each rank's loss has another weight."""
     exchange = Exchange(Ring, adapter)
     generator = torch.Generator().manual_seed(0)
-    whole = torch.randn(7, 3, 2, dtype=torch.float64, generator=generator, requires_grad=True)
-    mask = torch.rand(whole.shape[:mask_dims], generator=generator) < 0.6
-    expected = (whole[mask] if mask_dims else whole).mean(0)
+    full = torch.randn(7, 3, 2, dtype=torch.float64, generator=generator, requires_grad=True)
+    mask = torch.rand(full.shape[:mask_dims], generator=generator) < 0.6
+    expected = (full[mask] if mask_dims else full).mean(0)
     total = sum(range(1, exchange.size + 1)) * expected.sin().sum()
-    (first,) = torch.autograd.grad(total, whole, create_graph=True)
-    (second,) = torch.autograd.grad((first * whole).square().sum(), whole)
+    (first,) = torch.autograd.grad(total, full, create_graph=True)
+    (second,) = torch.autograd.grad((first * full).square().sum(), full)
 
     def own(x: Tensor) -> Tensor:
         rows: Tensor = x.detach().split(SIZES[exchange.size])[exchange.rank]
         return rows.to(exchange.device)
 
-    x = own(whole).requires_grad_()
+    x = own(full).requires_grad_()
     mean = global_mean(x, exchange if has_exchange else None, mask=own(mask) if mask_dims else None)
     loss = (exchange.rank + 1) * mean.sin().sum()
     (gradient,) = torch.autograd.grad(loss, x, create_graph=True)

@@ -86,7 +86,7 @@ def reduced_halo(xs: list[Tensor], rank: int) -> Tensor:
     return inner + torch.cat([first, middle[1:]]) + torch.cat([middle[:-1], last])
 
 
-def part(x: Tensor, rank: int, size: int) -> Tensor:
+def local_chunk(x: Tensor, rank: int, size: int) -> Tensor:
     return x.chunk(size)[rank]
 
 
@@ -146,14 +146,14 @@ OPERATIONS: dict[str, Operation] = {
     "all_gather": Operation(lambda e, x: e.all_gather(x), lambda xs, r: torch.cat(xs)),
     "reduce_scatter": Operation(
         lambda e, x: e.reduce_scatter(x),
-        lambda xs, r: part(torch.stack(xs).sum(0), r, len(xs)),
+        lambda xs, r: local_chunk(torch.stack(xs).sum(0), r, len(xs)),
         exact=False,
     ),
     "all_reduce": Operation(
         lambda e, x: e.all_reduce(x), lambda xs, r: torch.stack(xs).sum(0), exact=False
     ),
     "all_to_all": Operation(
-        lambda e, x: e.all_to_all(x), lambda xs, r: torch.cat([part(x, r, len(xs)) for x in xs])
+        lambda e, x: e.all_to_all(x), lambda xs, r: torch.cat([local_chunk(x, r, len(xs)) for x in xs]),
     ),
     "all_reduce, min": Operation(
         lambda e, x: e.all_reduce(x, "min"), lambda xs, r: torch.stack(xs).amin(0)
@@ -169,11 +169,11 @@ OPERATIONS: dict[str, Operation] = {
     "gather, discovering": Operation(gathered_on_last, concatenated_on_last, compiles=False),
     "scatter": Operation(
         lambda e, x: e.scatter(x, e.size - 1, shapes="same"),
-        lambda xs, r: part(xs[-1], r, len(xs)) * 1,
+        lambda xs, r: local_chunk(xs[-1], r, len(xs)) * 1,
     ),
     "scatter, discovering": Operation(
         lambda e, x: e.scatter(x[:1] if e.rank else x, 0),
-        lambda xs, r: part(xs[0], r, len(xs)) * 1,
+        lambda xs, r: local_chunk(xs[0], r, len(xs)) * 1,
         compiles=False,
     ),
 }  # fmt: skip

@@ -75,7 +75,7 @@ def in_one_pytree(
     return PairOperation(run, expect)
 
 
-def part(x: Tensor, xs: list[Tensor], rank: int) -> Tensor:
+def local_chunk(x: Tensor, xs: list[Tensor], rank: int) -> Tensor:
     return x.tensor_split(len(xs))[rank]
 
 
@@ -88,11 +88,12 @@ COLLECTIVES = {
         lambda e, t: [e.ring.all_reduce(t, "min")], lambda xs, r: [torch.stack(xs).amin(0)]
     ),
     "reduce_scatter": in_one_pytree(
-        lambda e, t: [e.ring.reduce_scatter(t)], lambda xs, r: [part(torch.stack(xs).sum(0), xs, r)]
+        lambda e, t: [e.ring.reduce_scatter(t)],
+        lambda xs, r: [local_chunk(torch.stack(xs).sum(0), xs, r)],
     ),
     "all_to_all": in_one_pytree(
         lambda e, t: [e.ring.all_to_all(t)],
-        lambda xs, r: [torch.cat([part(x, xs, r) for x in xs])],
+        lambda xs, r: [torch.cat([local_chunk(x, xs, r) for x in xs])],
     ),
     "broadcast": in_one_pytree(
         lambda e, t: [e.ring.broadcast(t, e.ring.size - 1, shapes="same")], lambda xs, r: [xs[-1]]
@@ -105,7 +106,7 @@ COLLECTIVES = {
     ),
     "scatter": in_one_pytree(
         lambda e, t: [e.ring.scatter(t[:1] if e.ring.rank else t, 0)],
-        lambda xs, r: [part(xs[0], xs, r)],
+        lambda xs, r: [local_chunk(xs[0], xs, r)],
     ),
     "broadcast on an axis": in_one_pytree(
         lambda e, t: [e.mesh.broadcast(t, 0, axis="x")], lambda xs, r: row(xs, r)[:1]

@@ -42,7 +42,7 @@ class ModuleView:
         if module is sys:
             vars(self).update(platform=platform)
         if module is ctypes:
-            vars(self).update(CDLL=_refuse_library)
+            vars(self).update(CDLL=_reject_library)
 
     def __getattr__(self, name: str) -> object:
         if name in self._missing:  # type: ignore[operator]
@@ -82,7 +82,7 @@ def _hide_proc(event: str, arguments: tuple[object, ...]) -> None:
         raise FileNotFoundError(arguments[0])
 
 
-def _refuse_library(name: object, **_: object) -> None:
+def _reject_library(name: object, **_: object) -> None:
     raise AssertionError(f"the C library {name} differs between systems")
 
 

@@ -131,8 +131,8 @@ def full_weights(net: nn.Module) -> Weights:
     weights = {}
     with FullyShardedDataParallel.summon_full_params(net, writeback=False):
         for name, parameter in net.named_parameters():
-            whole = parameter.full_tensor() if isinstance(parameter, DTensor) else parameter
-            weights[name.replace("_fsdp_wrapped_module.", "")] = whole.detach().to("cpu", copy=True)
+            full = parameter.full_tensor() if isinstance(parameter, DTensor) else parameter
+            weights[name.replace("_fsdp_wrapped_module.", "")] = full.detach().to("cpu", copy=True)
     return weights
 
 

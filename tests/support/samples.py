@@ -33,7 +33,7 @@ def on_ranks(size: int) -> Callable[[Callable[[Exchange], None]], None]:
     return run
 
 
-def refused(message: str, outputs: Any, loader: Any, exchange: Exchange) -> None:
+def assert_rejected(message: str, outputs: Any, loader: Any, exchange: Exchange) -> None:
     """Check that this rank raises, and that the ranks can go on afterward."""
     with pytest.raises(ArgumentError, match=f"(?s)gather_samples: .*{message}"):
         gather_samples(outputs, exchange, loader=loader)

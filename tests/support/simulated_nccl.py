@@ -45,8 +45,8 @@ def _all_to_all(
     directions = [(sources, plan.sends, False), (outputs, plan.receives, True)]
     for tensors, transfers, receive in directions:
         for x, transfer in zip(tensors, transfers, strict=True):
-            for peer, part in zip(ranks, x.split(transfer.splits), strict=True):
-                works += transport.post([Message(part, peer, receive)], plan.name)
+            for peer, chunk in zip(ranks, x.split(transfer.splits), strict=True):
+                works += transport.post([Message(chunk, peer, receive)], plan.name)
     for work in works:
         work.wait(0)  # A simulation ignores deadlines.
     return []

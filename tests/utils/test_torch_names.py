@@ -141,10 +141,10 @@ def test_the_operators_that_gradcheck_treats_specially() -> None:
         nn.functional.rrelu(x, training=True)
         nn.functional.scaled_dot_product_attention(x, x, x).sum().backward()
     text = " ".join(names)
-    check("randperm", text, "testing._exact:ExactMode._draw")
-    check("rrelu", text, "testing._exact:ExactMode._draw")
+    check("randperm", text, "testing._exact:ExactMode._run_random_op")
+    check("rrelu", text, "testing._exact:ExactMode._run_random_op")
     check("attention", text, "testing._exact:ExactMode.__torch_dispatch__")
-    check("backward", text, "testing._finite_differences:ConstantsMode.__torch_dispatch__")
+    check("backward", text, "testing._finite_differences:FreezeDetachedMode.__torch_dispatch__")
     registered = torch._C._dispatch_get_all_op_names()
     check("aten::_grouped_mm", registered, "testing._exact:ExactMode.__torch_dispatch__")
 

@@ -1,4 +1,4 @@
-"""Recognizes the code that may see a rank's local tensors, because it treats all tokens alike."""
+"""Recognizes library code that may see local tensors because it treats all tokens the same."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 # The hooks and decorators of these packages treat each token independently.
 _WRAPPERS = ("accelerate.", "collectives.", "deepspeed.", "torch.", "transformers.")
 # Classes from these modules keep no statistics of activations, and draw random numbers per token.
-_STOCK_MODULES = (
+_ALLOWLISTED_MODULES = (
     "abc.",
     "bitsandbytes.",
     "builtins.",
@@ -29,7 +29,7 @@ _STOCK_MODULES = (
     "transformers.",
     "typing.",
 )
-_TRUSTED = (*_STOCK_MODULES, *_WRAPPERS)
+_TRUSTED = (*_ALLOWLISTED_MODULES, *_WRAPPERS)
 
 
 def is_from_transformers(function: object) -> bool:
@@ -42,25 +42,25 @@ def is_trusted(function: object) -> bool:
     return _origin(function).startswith(_TRUSTED)
 
 
-def is_stock(root: nn.Module) -> bool:
+def is_allowlisted(root: nn.Module) -> bool:
     """Return whether only library code can see the activations and gradients inside a module."""
     modules = list(root.modules())
     inner_modules = modules[1:]  # The hooks of the root run outside of its forward.
     if any(user_hooks(inner_modules)):
         return False
-    return all(map(_is_stock_module, modules))
+    return all(map(_is_allowlisted_module, modules))
 
 
-def _is_stock_module(module: nn.Module) -> bool:
-    """Like :func:`is_stock`, but ignore the hooks and children of the module."""
+def _is_allowlisted_module(module: nn.Module) -> bool:
+    """Like :func:`is_allowlisted`, but ignore the hooks and children of the module."""
     cls: type = type(module)
-    if not _is_stock_class(cls):
+    if not _is_allowlisted_class(cls):
         return False
     if "forward" in vars(module):
-        has_stock_forward = is_stock_forward(module.forward)
+        has_allowlisted_forward = is_allowlisted_forward(module.forward)
     else:
-        has_stock_forward = _is_stock_method(type(module).forward)
-    if not has_stock_forward:
+        has_allowlisted_forward = _is_allowlisted_method(type(module).forward)
+    if not has_allowlisted_forward:
         return False
 
     attributes = [
@@ -80,13 +80,13 @@ def _is_stock_module(module: nn.Module) -> bool:
     return True
 
 
-def is_stock_forward(forward: object) -> bool:
+def is_allowlisted_forward(forward: object) -> bool:
     """Return whether a ``forward`` method and all wrappers around it are library code."""
     while (inner := _wrapped_function(forward)) is not None:
         if not is_trusted(forward):
             return False
         forward = inner
-    return _origin(forward).startswith(_STOCK_MODULES)
+    return _origin(forward).startswith(_ALLOWLISTED_MODULES)
 
 
 def _wrapped_function(function: object) -> object | None:
@@ -100,14 +100,14 @@ def _wrapped_function(function: object) -> object | None:
 
 
 @lru_cache(maxsize=1024)
-def _is_stock_method(forward: Callable[..., object]) -> bool:
+def _is_allowlisted_method(forward: Callable[..., object]) -> bool:
     """Remember the answer for the ``forward`` of a class. A patched one is another function."""
-    return is_stock_forward(forward)
+    return is_allowlisted_forward(forward)
 
 
 @lru_cache(maxsize=1024)
-def _is_stock_class(cls: type) -> bool:
-    return all(_origin(base).startswith(_STOCK_MODULES) for base in cls.__mro__)
+def _is_allowlisted_class(cls: type) -> bool:
+    return all(_origin(base).startswith(_ALLOWLISTED_MODULES) for base in cls.__mro__)
 
 
 def _origin(function: object) -> str:

@@ -1,4 +1,4 @@
-"""Ring and Ulysses attention for the models of transformers.
+"""Computes ring and Ulysses attention for transformers models.
 
 The attention function of a model is wrapped. A call with a ``LazyMask`` or a ``LocalMask`` belongs
 to a sharded call of the model, and all others pass through. Because the mask is an ordinary
@@ -232,8 +232,8 @@ def attend_on_ring(call: AttentionCall, qkv: Projections, recipe: MaskRecipe) ->
 def _split_within_position(ring: Split, second_axis: Split) -> Split:
     """Return how the second axis shards the tokens of this rank's position on the ring."""
     lengths, (ring_owners, owners) = overlay([ring, second_axis])
-    is_own = ring_owners == ring.group.position
-    return Split(second_axis.group, owners[is_own], lengths[is_own])
+    is_local = ring_owners == ring.group.position
+    return Split(second_axis.group, owners[is_local], lengths[is_local])
 
 
 def attend_by_heads(call: AttentionCall, qkv: Projections, recipe: MaskRecipe) -> Tensor:
@@ -245,7 +245,7 @@ def attend_by_heads(call: AttentionCall, qkv: Projections, recipe: MaskRecipe) -
 
     def attend(query: Tensor, key: Tensor, value: Tensor, sinks: Tensor | None) -> Tensor:
         local_qkv = Projections(query, key, value)
-        local_call = _for_some_heads(call, local_qkv, sinks)
+        local_call = _for_local_heads(call, local_qkv, sinks)
         output, _ = _run_original(local_call, local_qkv, recipe)
         return output.transpose(1, 2)
 
@@ -264,7 +264,7 @@ def _divides_heads(call: AttentionCall, qkv: Projections, recipe: MaskRecipe) ->
     return has_head_for_each_rank or not runs_on_sharded_tensors
 
 
-def _for_some_heads(call: AttentionCall, qkv: Projections, sinks: Tensor | None) -> AttentionCall:
+def _for_local_heads(call: AttentionCall, qkv: Projections, sinks: Tensor | None) -> AttentionCall:
     """Adapt what the function reads from its module and its options to this rank's heads."""
     module = copy(call.module)
     vars(module)["num_key_value_groups"] = qkv.query.size(1) // qkv.key.size(1)

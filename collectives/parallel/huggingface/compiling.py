@@ -56,7 +56,8 @@ def intercept_checkpoint(layer: nn.Module) -> None:
     checkpoint = vars(layer).get(_CHECKPOINT)
     if checkpoint is None or _is_intercepted(checkpoint):
         return
-    if is_trusted(checkpoint):  # The wrapper must not hide a function of the user's from is_stock.
+    # The wrapper must not hide a user's function from is_allowlisted.
+    if is_trusted(checkpoint):
         vars(layer)[_CHECKPOINT] = partial(_checkpoint_and_compile, checkpoint)
 
 

@@ -1,4 +1,4 @@
-"""Logits that record what is done to them, until a cross-entropy replays it chunk by chunk.
+"""Records operations on logits, so that a cross-entropy can replay them chunk by chunk.
 
 Take a model that caps its logits::
 

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 aten = torch.ops.aten
 
 # DDP, FSDP, accelerate and Lightning copy, move or cast all outputs, whether they are used or not.
-_COPIES = {
+_COPY_OPS = {
     aten.alias.default,
     aten.clone.default,
     aten.detach.default,
@@ -166,7 +166,7 @@ class _MissingLogits(Tensor):
         kwargs: Mapping[str, object] | None = None,
     ) -> object:
         if func in _READS_WITHOUT_OPERATOR:
-            args[0].refuse(func.__name__)
+            args[0].reject(func.__name__)
         with internals.disable_subclass_functions():
             return func(*args, **kwargs or {})
 
@@ -185,13 +185,13 @@ class _MissingLogits(Tensor):
         leaves = pytree.tree_leaves((args, kwargs))
         logits = next(leaf for leaf in leaves if isinstance(leaf, _MissingLogits))
         keeps_shape = func is aten.view.default and args[1] == list(logits.shape)
-        if func not in _COPIES and not keeps_shape:
-            logits.refuse(str(func))
+        if func not in _COPY_OPS and not keeps_shape:
+            logits.reject(str(func))
         dtype = kwargs.get("dtype") or logits.dtype
         device = kwargs.get("device") or logits.device
         return _MissingLogits(logits.shape, dtype, device, logits.origin)
 
-    def refuse(self, function_name: str) -> NoReturn:
+    def reject(self, function_name: str) -> NoReturn:
         """Raise the error for a function that needs the values."""
         raise rank_error(
             self.origin,

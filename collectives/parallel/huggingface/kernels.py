@@ -218,7 +218,7 @@ def _recurrent_gemma_scan(kernel: Function, /, *args: object, **kwargs: object) 
     return output, full_tensor(state)  # The module keeps it, perhaps for an unsharded call.
 
 
-def _decline(*_args: object, **_kwargs: object) -> None:
+def _skip_fused_kernel(*_args: object, **_kwargs: object) -> None:
     """Make a mixer call its convolution and its scan separately, as without the fused kernel."""
 
 
@@ -264,6 +264,6 @@ _RULES: dict[str, Function] = {
     **{scan.name: scan.run for scan in _SCANS},
     "rwkv_linear_attention": _rwkv_scan,
     "RecurrentGemmaRglru._rnn_scan": _recurrent_gemma_scan,
-    "mamba2_split_conv1d_scan_combined": _decline,
-    "mamba_inner_fn": _decline,
+    "mamba2_split_conv1d_scan_combined": _skip_fused_kernel,
+    "mamba_inner_fn": _skip_fused_kernel,
 }

@@ -42,7 +42,7 @@ from ..sharded import ShardedTensor, full_tensor
 from ..sharded.generators import seed_shard
 from ..sharded.local import assemble, linear_map, localize
 from ..sharded.tensor import is_split, layout_of
-from .allowlist import is_stock
+from .allowlist import is_allowlisted
 from .attention import (
     BATCH_ARGUMENTS,
     AttentionCall,
@@ -147,7 +147,7 @@ class LayerForward(ProbedForward, Attachment):
         return _LocalCall(self, arguments)
 
     def obstacle(self, arguments: CallArguments) -> Obstacle | None:
-        """Return why a call must see whole tensors, or None if it can run on local ones."""
+        """Return why a call must see full tensors, or None if it can run on local ones."""
         conversion = self.conversion
         tested = self.token_arguments
         if tested is None:
@@ -172,12 +172,14 @@ class LayerForward(ProbedForward, Attachment):
             if not _can_localize(name, argument, tested, split):
                 return Obstacle.UNTESTED_TENSOR
 
-        must_be_stock = self.module
+        must_be_allowlisted = self.module
         if any(isinstance(argument, Mapping) for argument in arguments.values()):
             if any(layer.token_arguments is None for layer in conversion.layers):
                 return Obstacle.SHARED_DICTIONARY
-            must_be_stock = conversion.text_model  # The dictionary carries rows to all layers.
-        if not is_stock(must_be_stock):
+            must_be_allowlisted = (
+                conversion.text_model
+            )  # The dictionary carries rows to all layers.
+        if not is_allowlisted(must_be_allowlisted):
             return Obstacle.USER_CODE
         return None
 
@@ -268,9 +270,9 @@ class _LocalCall:
         self.kwargs = local.kwargs
 
         # Only some ranks may reach the dropout of an expert.
-        draws = _has_active_dropout(forward.module)
+        uses_rng = _has_active_dropout(forward.module)
         device = self._layout.exchange.device
-        self.restore_generator = seed_shard(self._layout, device, draws=draws)
+        self.restore_generator = seed_shard(self._layout, device, uses_rng=uses_rng)
 
     def _localize(self, argument: Any) -> object:
         if type(argument) in (tuple, list):
@@ -293,7 +295,7 @@ class _LocalCall:
         for index in range(self._earlier_router_logits, len(recorded)):
             logits = recorded[index]
             layout = router_layout(logits, self._layout, self._batch_size)
-            recorded[index] = self._leave(logits, layout)
+            recorded[index] = self._exit(logits, layout)
         return self._assemble(output)
 
     def _assemble(self, output: Any) -> object:
@@ -306,13 +308,13 @@ class _LocalCall:
             # This rank's tokens have reached no trainable expert, but it must still run the
             # backward pass together with the ranks whose tokens have.
             output = output.detach().requires_grad_()
-        return self._leave(output, self._layout.moved({-2: token_dim}))
+        return self._exit(output, self._layout.moved({-2: token_dim}))
 
-    def _leave(self, x: Tensor, layout: Layout) -> Tensor:
+    def _exit(self, x: Tensor, layout: Layout) -> Tensor:
         """Turn a result into a sharded tensor, through which backward enters the module."""
         if x.requires_grad:
             x = _with_backward(x, partial(_begin_backward, self._trainable, self._layout))
-        return _leave_module(x, layout)
+        return _exit_module(x, layout)
 
 
 def _has_active_dropout(root: nn.Module) -> bool:
@@ -336,7 +338,7 @@ def _attend_locally(
         # Flash attention finds the documents of the whole sequence in them.
         options = call.options | {"position_ids": full_tensor(position_ids)}
         call = replace(call, options=options)
-    sharded_qkv = qkv.map(partial(_leave_module, layout=layout))
+    sharded_qkv = qkv.map(partial(_exit_module, layout=layout))
     output = attend_by_heads(call, sharded_qkv, recipe)
     with internals.disable_subclass_functions():
         return _enter_module(output, output_layout(layout)).clone()
@@ -347,7 +349,7 @@ def _enter_module(x: Tensor, layout: Layout) -> Tensor:
     return _with_backward(localize(x, layout), lambda grad: grad / layout.shard_count)
 
 
-def _leave_module(x: Tensor, layout: Layout) -> Tensor:
+def _exit_module(x: Tensor, layout: Layout) -> Tensor:
     """Return a sharded tensor, whose gradient gains the factor of a local module on its way in."""
     with internals.disable_subclass_functions():
         scaled = _with_backward(x, lambda grad: grad * layout.shard_count)

@@ -1,4 +1,4 @@
-"""Attention masks that are not built until someone needs their elements.
+"""Defers building an attention mask until its elements are needed.
 
 A model of transformers describes its mask to a mask function, which builds a tensor of quadratic
 size. During a sharded call, that function returns a ``LazyMask`` instead. Padding, packing, windows

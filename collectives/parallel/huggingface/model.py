@@ -1,4 +1,4 @@
-"""Context parallelism for the text models of transformers.
+"""Applies context parallelism to transformers text models.
 
 Only the tokens are sharded, where they enter the text model. In a vision-language model, that is
 after the images have been merged into them. The model keeps its own ``attention_mask`` and
@@ -26,7 +26,7 @@ from ..consistency import comparable_inputs
 from ..conversion import Attachment
 from ..overrides import Override
 from ..sharded import full_tensor
-from .allowlist import is_stock_forward
+from .allowlist import is_allowlisted_forward
 from .attention import intercept_attention
 from .cache import CACHE_NAMES, MissingCache, find_caches
 from .compiling import compile_only_callees
@@ -44,7 +44,7 @@ if TYPE_CHECKING:
     from .state import TextConversion
 
 _TOKEN_ARGUMENTS = ("input_ids", "inputs_embeds")
-_WHOLE_ARGUMENTS = ("attention_mask", "position_ids")
+_UNSHARDED_ARGUMENTS = ("attention_mask", "position_ids")
 _INNER_OUTPUTS = ("output_attentions", "output_router_logits")
 
 
@@ -102,8 +102,8 @@ def _shard_positions(
         return args, kwargs
 
     def shard(x: Tensor) -> Tensor:
-        holds_positions = x.dim() >= 2 and not x.is_floating_point()
-        if not holds_positions:
+        has_positions = x.dim() >= 2 and not x.is_floating_point()
+        if not has_positions:
             return x
         return conversion.shard(x, dim=-1)
 
@@ -134,7 +134,7 @@ class _ShardedForward(Override, Attachment):
         if not conversion.is_active():
             return self.original(*args, **kwargs)
         arguments = self.bind(args, kwargs)
-        self._refuse_missing_cache(arguments)
+        self._reject_missing_cache(arguments)
         is_outermost = running_conversion() is not conversion
         if is_outermost:
             if _is_generation(arguments):
@@ -149,7 +149,7 @@ class _ShardedForward(Override, Attachment):
             return self.call_original(arguments)
 
     @disable_compile
-    def _refuse_missing_cache(self, arguments: CallArguments) -> None:
+    def _reject_missing_cache(self, arguments: CallArguments) -> None:
         if any(isinstance(cache, MissingCache) for cache in find_caches(arguments)):
             raise rank_error(
                 self.conversion.exchange,
@@ -185,8 +185,8 @@ class _ShardedForward(Override, Attachment):
         _intercept_functions(text_model, set(classes))
 
         structure = [cls.__qualname__ for cls in classes]
-        is_alone = len(conversion.group.ranks) == 1
-        if is_alone or structure == conversion.probed_structure:
+        is_single_rank = len(conversion.group.ranks) == 1
+        if is_single_rank or structure == conversion.probed_structure:
             return
         # Under FSDP, the parameters may be on the CPU until their module runs.
         device = batch[0].device
@@ -201,7 +201,7 @@ class _ShardedForward(Override, Attachment):
             name for name in _INNER_OUTPUTS if self._option(arguments, name)
         }
         changes = {}
-        for name in _WHOLE_ARGUMENTS:
+        for name in _UNSHARDED_ARGUMENTS:
             if name in arguments:
                 changes[name] = full_tensor(arguments[name])
         if self.is_text_model:
@@ -225,7 +225,7 @@ class _ShardedForward(Override, Attachment):
         if self._has_checkpoints() and not torch.is_grad_enabled():
             return False  # Whether this creates a cache depends on the version of transformers.
         # We do not know what the user's own forward accepts, or what it returns.
-        return is_stock_forward(self.original) and self.parameters.accepts("use_cache")
+        return is_allowlisted_forward(self.original) and self.parameters.accepts("use_cache")
 
     @inline_or_skip
     def _call_without_cache(self, arguments: CallArguments) -> object:

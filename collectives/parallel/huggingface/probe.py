@@ -68,7 +68,7 @@ def probe(conversion: TextConversion, device: torch.device) -> None:
     # shows several NaNs and fails. Tokens 1 to 8 exist for any number of ranks, and have neighbors
     # on both sides.
     poisoned_token = conversion.group.position % 8 + 1
-    examiner = _Examiner(conversion, seq_len, poisoned_token)
+    tester = _LayerTester(conversion, seq_len, poisoned_token)
 
     with (
         force_eager(),  # Each test would count toward the recompile limit of a compiled layer.
@@ -79,7 +79,7 @@ def probe(conversion: TextConversion, device: torch.device) -> None:
     ):
         for forward in (*conversion.layers, *conversion.sublayers):
             forward.token_arguments = None
-            hook = partial(examiner.examine, forward)
+            hook = partial(tester.check_module, forward)
             hooks.enter_context(forward.module.register_forward_pre_hook(hook, with_kwargs=True))
         _succeeds(partial(_call_model, model, tokens))
 
@@ -105,7 +105,7 @@ def _succeeds(test: Callable[[], object]) -> bool:
         return False
 
 
-class _Examiner:
+class _LayerTester:
     """Tests modules at the moment of their call, when FSDP has gathered their parameters."""
 
     def __init__(self, conversion: TextConversion, seq_len: int, poisoned_token: int) -> None:
@@ -114,7 +114,7 @@ class _Examiner:
         self._poisoned_token = poisoned_token
         self._is_busy = False
 
-    def examine(
+    def check_module(
         self,
         forward: ProbedForward,
         _module: nn.Module,
@@ -125,7 +125,7 @@ class _Examiner:
         if self._is_busy:
             return  # The test of a layer is calling one of its blocks.
         arguments = forward.bind(args, kwargs)
-        self._notice_padding(arguments)
+        self._update_seq_len(arguments)
         self._is_busy = True
         try:
             is_independent = _succeeds(partial(self._is_independent, forward, arguments))
@@ -137,7 +137,7 @@ class _Examiner:
         if not self._may_mix_in_other_calls(forward, token_arguments):
             forward.token_arguments = token_arguments
 
-    def _notice_padding(self, arguments: CallArguments) -> None:
+    def _update_seq_len(self, arguments: CallArguments) -> None:
         """Adopt the length of the hidden states, to which a model such as Longformer pads."""
         tensors = [x for x in arguments.values() if isinstance(x, Tensor)]
         if tensors and tensors[0].dim() == 3:
@@ -174,7 +174,7 @@ class _Examiner:
         """Test that only attention mixes tokens, and that nothing depends on their place."""
         if self._spreads_nan(forward, arguments):
             return False
-        return self._ignores_places(forward, arguments)
+        return self._is_position_independent(forward, arguments)
 
     def _spreads_nan(self, forward: ProbedForward, arguments: CallArguments) -> bool:
         """Return whether one token affects another.
@@ -195,7 +195,7 @@ class _Examiner:
                 return True
         return False
 
-    def _ignores_places(self, forward: ProbedForward, arguments: CallArguments) -> bool:
+    def _is_position_independent(self, forward: ProbedForward, arguments: CallArguments) -> bool:
         """Return whether a token gives the same result at another place of a shorter sequence."""
         half = self._seq_len // 2
 

@@ -1,4 +1,4 @@
-"""The versions and names of other libraries that this package relies on.
+"""Lists and checks the library versions and names that this package relies on.
 
 These libraries change quickly, and some of the names are not part of their public API. A module
 calls :func:`check_library` before it changes any object of the user's, so that a release which has

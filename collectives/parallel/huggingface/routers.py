@@ -1,4 +1,4 @@
-"""Makes sharded tensors of the router logits that a layer of experts records on local tensors.
+"""Wraps the router logits that an MoE layer records locally in sharded tensors.
 
 With ``output_router_logits=True``, a hook of transformers on each router appends its logits to a
 list. The model then returns that list, and computes its auxiliary loss from it. The routers of a

@@ -1,4 +1,4 @@
-"""The conversion of a text model of transformers, and which one is running in each thread."""
+"""Stores a text model's conversion, and tracks which one is running in each thread."""
 
 from __future__ import annotations
 
@@ -101,8 +101,8 @@ def find_text_model(model: PreTrainedModel) -> PreTrainedModel:
     """Return the part of a transformers model that contains the layers which process the tokens."""
     backbone = cast("PreTrainedModel", model.base_model)
     decoder: PreTrainedModel = backbone.get_decoder()  # type: ignore[no-untyped-call]
-    is_whole_model = hasattr(decoder, "main_input_name")  # It may also be a mere stack of layers.
-    if is_whole_model:
+    is_full_model = hasattr(decoder, "main_input_name")  # It may also be a mere stack of layers.
+    if is_full_model:
         return decoder
     return backbone
 

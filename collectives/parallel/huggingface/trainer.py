@@ -90,7 +90,7 @@ def _rank_of(accelerator: Accelerator) -> RankAndSize:
     return RankAndSize(rank=state.process_index, size=state.num_processes)
 
 
-# ---- what is refused -----------------------------------------------------------------------------
+# ---- unsupported setups --------------------------------------------------------------------------
 
 
 def _check_accelerator(accelerator: Accelerator) -> None:
@@ -312,7 +312,7 @@ def _change_trainer(trainer: Trainer) -> None:
         resume = trainer.get_resumed_dataloader
 
         def resume_for_replicas(*args: object, **kwargs: object) -> PreparedLoader:
-            return accelerator.serve_replicas(resume(*args, **kwargs))
+            return accelerator.adapt_loader_to_replicas(resume(*args, **kwargs))
 
         trainer.get_resumed_dataloader = resume_for_replicas
 
@@ -344,10 +344,10 @@ def _change_accelerator(accelerator: Accelerator, finder: _ReplicaFinder) -> Non
 def _step_once_per_replica(scheduler: PreparedScheduler, accelerator: Accelerator) -> None:
     """Correct a prepared scheduler, which takes one step per process in each of its own."""
     step = type(scheduler).step
-    scheduler.step = partial(_call_as_on_replicas, accelerator, step, scheduler)
+    scheduler.step = partial(_call_with_replica_count, accelerator, step, scheduler)
 
 
-def _call_as_on_replicas(
+def _call_with_replica_count(
     accelerator: Accelerator, function: Callable[..., object], /, *args: object, **kwargs: object
 ) -> object:
     """Call a function of accelerate that takes the number of processes from its global state.
@@ -418,7 +418,7 @@ class _ReplicaAccelerator(_AcceleratorBase):  # type: ignore[misc]
     def prepare_data_loader(self, *args: object, **kwargs: object) -> PreparedLoader:
         loader = super().prepare_data_loader(*args, **kwargs)
         _seed_workers_by_replica(loader, self.replicas)
-        return self.serve_replicas(loader)
+        return self.adapt_loader_to_replicas(loader)
 
     def prepare_scheduler(self, *args: object, **kwargs: object) -> PreparedScheduler:
         scheduler = super().prepare_scheduler(*args, **kwargs)
@@ -426,9 +426,9 @@ class _ReplicaAccelerator(_AcceleratorBase):  # type: ignore[misc]
         return scheduler
 
     def skip_first_batches(self, *args: object, **kwargs: object) -> PreparedLoader:
-        return self.serve_replicas(super().skip_first_batches(*args, **kwargs))
+        return self.adapt_loader_to_replicas(super().skip_first_batches(*args, **kwargs))
 
-    def serve_replicas(self, loader: PreparedLoader) -> PreparedLoader:
+    def adapt_loader_to_replicas(self, loader: PreparedLoader) -> PreparedLoader:
         """Correct what a loader takes from accelerate's global state instead of its Accelerator."""
         dispatcher_class = sys.modules["accelerate.data_loader"].DataLoaderDispatcher
         if isinstance(loader, dispatcher_class):
@@ -437,7 +437,7 @@ class _ReplicaAccelerator(_AcceleratorBase):  # type: ignore[misc]
             # It takes one prefetched batch per process off the position that it saves.
             adjust = type(loader).adjust_state_dict_for_prefetch
             loader.adjust_state_dict_for_prefetch = partial(
-                _call_as_on_replicas, self, adjust, loader
+                _call_with_replica_count, self, adjust, loader
             )
         return loader
 

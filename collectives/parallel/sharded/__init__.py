@@ -2,11 +2,17 @@
 
 Read the modules in this order:
 
-- ``layout`` says which rank owns which rows.
-- ``tensor`` defines the subclass, and ``dispatch`` chooses the rule for each operation on it.
-- ``transfer`` and ``halos`` move rows between ranks.
+- ``layout`` describes which rank owns which rows.
+- ``tensor`` defines the subclass.
+- ``dispatch`` chooses the rule for each operation on it.
+- ``transfer`` moves rows from one layout to another.
+- ``halos`` fetches the neighboring rows that a stencil reads.
 - ``local`` converts differentiably between a tensor and this rank's rows.
-- ``rules`` keep operations sharded, and ``local_map`` lets users declare such a rule.
+- ``rules`` keeps operations sharded.
+- ``local_map`` lets users declare their own rule.
+- ``gather_debug`` reports operations that gather a large tensor.
+- ``generators`` gives each shard its own random numbers.
+- ``saving`` lets autograd save a tensor's source when the tensor is cheap to rebuild.
 """
 
 from . import rules  # noqa: F401 - Importing the package registers the rules.

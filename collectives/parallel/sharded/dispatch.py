@@ -1,4 +1,4 @@
-"""The tables of rules, and the order in which an operation on a sharded tensor tries them.
+"""Registers the rules, and chooses one for each operation on a sharded tensor.
 
 An operation passes through three levels:
 
@@ -26,13 +26,13 @@ from torch import Tensor
 
 from .. import torch_internals as internals
 from ..torch_internals import Operator, OperatorPacket
-from .gather_debug import Refusal, current_operation, current_refusal
+from .gather_debug import RuleRejection, current_operation, current_rejection
 
 Function = Callable[..., Any]
 Rule = TypeVar("Rule", bound=Function)
 
 
-class Kind(Enum):
+class OpCategory(Enum):
     """A set of operations that share a rule without being listed."""
 
     VIEW = auto()
@@ -43,8 +43,8 @@ class Kind(Enum):
     __hash__ = object.__hash__  # That of Enum is a Python function, and every call looks up ANY.
 
 
-_FUNCTION_RULES: dict[Function | Kind, Function] = {}
-_OPERATOR_RULES: dict[Operator | OperatorPacket | Kind, list[Function]] = {}
+_FUNCTION_RULES: dict[Function | OpCategory, Function] = {}
+_OPERATOR_RULES: dict[Operator | OperatorPacket | OpCategory, list[Function]] = {}
 
 # These Python functions call others that have rules: directly, or by recomputing a checkpoint.
 _CALLS_OTHER_FUNCTIONS = (
@@ -71,7 +71,7 @@ def require(condition: object, need: str) -> None:
         raise NoRuleError(need)
 
 
-def function_rule(*functions: Function | Kind) -> Callable[[Rule], Rule]:
+def function_rule(*functions: Function | OpCategory) -> Callable[[Rule], Rule]:
     """Register a rule for functions and methods, such as ``torch.sum`` and ``Tensor.sum``.
 
     Keywords are normalized: ``input=`` becomes the first positional argument, and ``axis=`` becomes
@@ -83,7 +83,7 @@ def function_rule(*functions: Function | Kind) -> Callable[[Rule], Rule]:
 
     def register(rule: Rule) -> Rule:
         for function in functions:
-            if not callable(function) and function is not Kind.ANY:
+            if not callable(function) and function is not OpCategory.ANY:
                 raise TypeError(f"function_rule: expected a function of torch, got {function!r}")
             if function in _FUNCTION_RULES:
                 raise TypeError(f"function_rule: {function!r} already has a rule")
@@ -93,10 +93,10 @@ def function_rule(*functions: Function | Kind) -> Callable[[Rule], Rule]:
     return register
 
 
-def operator_rule(*operators: Operator | OperatorPacket | Kind) -> Callable[[Rule], Rule]:
+def operator_rule(*operators: Operator | OperatorPacket | OpCategory) -> Callable[[Rule], Rule]:
     """Register a rule for operators, such as ``aten.flip``, or one overload, as ``aten.max.dim``.
 
-    A call tries the rules of its overload, of its operator and of its :class:`Kind`, in this order.
+    A call tries the rules for its overload, then its operator, then its :class:`OpCategory`.
     Several rules of one operator are tried in the order of their registration, so they belong in
     one module. Overloads with ``out=`` always take the fallback.
 
@@ -107,7 +107,7 @@ def operator_rule(*operators: Operator | OperatorPacket | Kind) -> Callable[[Rul
     def register(rule: Rule) -> Rule:
         for operator in operators:
             known: object = operator
-            if not isinstance(known, Operator | OperatorPacket | Kind):
+            if not isinstance(known, Operator | OperatorPacket | OpCategory):
                 raise TypeError(f"operator_rule: expected an operator of aten, got {known!r}")
             _OPERATOR_RULES.setdefault(operator, []).append(rule)
         _rules_of_operator.cache_clear()
@@ -121,7 +121,7 @@ def call_function(func: Function, args: Sequence[Any], kwargs: Mapping[str, Any]
     if func in _CALLS_OTHER_FUNCTIONS:
         return internals.without_torch_function_check(func)(*args, **kwargs)
     rule = _FUNCTION_RULES.get(func)
-    pass_to_operators = _FUNCTION_RULES[Kind.ANY]
+    pass_to_operators = _FUNCTION_RULES[OpCategory.ANY]
     with internals.disable_subclass_functions():
         if rule is None:
             return pass_to_operators(func, *args, **kwargs)
@@ -130,15 +130,15 @@ def call_function(func: Function, args: Sequence[Any], kwargs: Mapping[str, Any]
         try:
             return _call_function_rule(rule, func, args, kwargs)
         except NoRuleError as error:
-            refusal = Refusal(func, need=str(error))
+            rejection = RuleRejection(func, need=str(error))
         finally:
             current_operation.reset(operation_token)
 
-        refusal_token = current_refusal.set(refusal)
+        rejection_token = current_rejection.set(rejection)
         try:
             return pass_to_operators(func, *args, **kwargs)
         finally:
-            current_refusal.reset(refusal_token)
+            current_rejection.reset(rejection_token)
 
 
 def _call_function_rule(
@@ -180,20 +180,20 @@ def _try_rules(
     func: Operator, args: Sequence[Any], kwargs: Mapping[str, Any], *, is_grad_enabled: bool
 ) -> Any:
     *rules, fallback = _rules_of_operator(func)
-    refusal = current_refusal.get()  # A function rule may have passed this call on.
+    rejection = current_rejection.get()  # A function rule may have passed this call on.
     for rule in rules:
         try:
             return rule(func, *args, **kwargs)
         except NoRuleError as error:  # noqa: PERF203 - Few operators have two rules.
-            refusal = Refusal(func, need=str(error))
+            rejection = RuleRejection(func, need=str(error))
 
-    refusal_token = current_refusal.set(refusal)
+    rejection_token = current_rejection.set(rejection)
     try:
         # Some kernels, such as that of LSTM, prepare their backward only in grad mode.
         with torch.set_grad_enabled(is_grad_enabled):
             return fallback(func, *args, **kwargs)
     finally:
-        current_refusal.reset(refusal_token)
+        current_rejection.reset(rejection_token)
 
 
 @lru_cache(maxsize=4096)
@@ -206,20 +206,20 @@ def _rules_of_operator(func: Operator) -> list[Function]:
     if not internals.has_out_argument(func):
         rules += _OPERATOR_RULES.get(func, [])
         rules += _OPERATOR_RULES.get(func.overloadpacket, [])
-        kind = _kind_of(func)
+        kind = _category_of(func)
         if kind is not None:
             rules += _OPERATOR_RULES[kind]
-    return rules + _OPERATOR_RULES[Kind.ANY]
+    return rules + _OPERATOR_RULES[OpCategory.ANY]
 
 
-def _kind_of(func: Operator) -> Kind | None:
+def _category_of(func: Operator) -> OpCategory | None:
     if func.namespace != "aten":  # The tags of other libraries' operators may be wrong.
         return None
     if torch.Tag.inplace_view in func.tags:
-        return Kind.INPLACE_VIEW
+        return OpCategory.INPLACE_VIEW
     if func.is_view:
-        return Kind.VIEW
+        return OpCategory.VIEW
     is_random = torch.Tag.nondeterministic_seeded in func.tags
     if torch.Tag.pointwise in func.tags and not is_random:
-        return Kind.POINTWISE
+        return OpCategory.POINTWISE
     return None

@@ -20,8 +20,8 @@ if TYPE_CHECKING:
 DebugMode = Literal["warn", "error", "ignore"]
 
 
-class Refusal(NamedTuple):
-    """A function or operator whose rule has passed a call on, and what that rule needs."""
+class RuleRejection(NamedTuple):
+    """A function or operator whose rule rejected a call, and what that rule needs."""
 
     operation: object
     need: str
@@ -29,8 +29,8 @@ class Refusal(NamedTuple):
 
 # The function or operator whose rule is running.
 current_operation: ContextVar[object] = ContextVar("current_operation", default="backward")
-# Why the running call has reached the next level, if a rule has passed it on.
-current_refusal: ContextVar[Refusal | None] = ContextVar("current_refusal", default=None)
+# Why the running call fell through to the next level, if a rule rejected it.
+current_rejection: ContextVar[RuleRejection | None] = ContextVar("current_rejection", default=None)
 
 
 @dataclass
@@ -46,14 +46,14 @@ _settings = _DebugSettings()
 def set_gather_debug_mode(mode: DebugMode, min_bytes: int = 2**20) -> None:
     """Choose what happens when an operation has to gather a :class:`ShardedTensor`.
 
-    Such an operation is exact, but every rank temporarily holds the whole tensor. The setting
+    Such an operation is exact, but every rank temporarily holds the full tensor. The setting
     applies to the whole process and must be the same on all ranks. It does not affect
     :func:`full_tensor`.
 
     Args:
         mode: "warn", the default, emits a ``GatherWarning`` once per operation and line of code.
             "error" raises ``ArgumentError`` before anything is sent. "ignore" does neither.
-        min_bytes: The size of the whole tensor, in bytes, from which a gather is reported.
+        min_bytes: The size of the full tensor, in bytes, from which a gather is reported.
 
     Raises:
         ArgumentError: ``mode`` is unknown.
@@ -98,7 +98,7 @@ def report_gather(local: Tensor, gathered: Layout) -> None:
     site = find_call_site()
     message = (
         f"{name} gathers {nbytes:,} bytes, a sharded tensor of shape {shape}, at {site}"
-        f" {at_rank(gathered.exchange)}.{_explain_refusal()} The result is exact, but every rank"
+        f" {at_rank(gathered.exchange)}.{_explain_rejection()} The result is exact, but every rank"
         " holds the whole tensor. Use operations that stay sharded, or call"
         " collectives.parallel.full_tensor first if this is intended"
     )
@@ -110,11 +110,11 @@ def report_gather(local: Tensor, gathered: Layout) -> None:
         warnings.warn_explicit(message, GatherWarning, site.filename, site.line)
 
 
-def _explain_refusal() -> str:
-    refusal = current_refusal.get()
-    if refusal is None:
+def _explain_rejection() -> str:
+    rejection = current_rejection.get()
+    if rejection is None:
         return ""
-    return f" To stay sharded, {_name_of(refusal.operation)} needs {refusal.need}."
+    return f" To stay sharded, {_name_of(rejection.operation)} needs {rejection.need}."
 
 
 def _name_of(operation: object) -> str:

@@ -20,28 +20,30 @@ if TYPE_CHECKING:
     from .layout import Layout
 
 
-def draw_local_seed(layout: Layout) -> int:
-    """Draw a seed that is equal on two ranks if and only if they hold the same rows."""
+def sample_local_seed(layout: Layout) -> int:
+    """Sample a seed that is equal on two ranks if and only if they hold the same rows."""
     seed = int(torch.randint(2**31, (), device="cpu"))
     for _, split in sorted(layout.splits.items()):
         seed = seed * len(split.group.ranks) + split.group.position
     return seed
 
 
-def seed_shard(layout: Layout, device: torch.device, *, draws: bool = False) -> Callable[[], None]:
+def seed_shard(
+    layout: Layout, device: torch.device, *, uses_rng: bool = False
+) -> Callable[[], None]:
     """Give each shard its own random numbers on ``device``, until the result is called.
 
-    Drawing the seed advances the CPU's generator. If no random numbers are drawn in between, that
-    is undone, so that the generators end up as in one process.
+    Sampling the seed advances the CPU generator. If no random numbers are generated in between, we
+    undo that, so the generators end up in the same state as in a single process.
 
     Args:
         layout: The layout of the tensors that are computed in between.
         device: The device whose default generator is seeded.
-        draws: Whether to assume that numbers are drawn. Pass it if only some ranks may draw any,
-            because the generators of the others would otherwise fall behind.
+        uses_rng: Whether to assume that random numbers are generated. Pass it if only some ranks
+            may generate any, because the other ranks' generators would otherwise fall behind.
     """
     if device.type == "cuda" and is_capturing():
-        return _refuse_captured_draws(layout, device)
+        return _reject_captured_random_ops(layout, device)
     get_state = torch.get_rng_state
     set_state = torch.set_rng_state
     if device.type != "cpu":
@@ -50,14 +52,14 @@ def seed_shard(layout: Layout, device: torch.device, *, draws: bool = False) -> 
         set_state = partial(accelerator.set_rng_state, device=device)
 
     cpu_state_before_seed = torch.get_rng_state()
-    generator = torch.Generator(device).manual_seed(draw_local_seed(layout))
+    generator = torch.Generator(device).manual_seed(sample_local_seed(layout))
     local_state = generator.get_state()
     shared_state = get_state()
     set_state(local_state)
 
     @disable_compile
     def restore() -> None:
-        is_unused = not draws and get_state().equal(local_state)
+        is_unused = not uses_rng and get_state().equal(local_state)
         set_state(shared_state)
         if is_unused:
             torch.set_rng_state(cpu_state_before_seed)
@@ -65,14 +67,14 @@ def seed_shard(layout: Layout, device: torch.device, *, draws: bool = False) -> 
     return restore
 
 
-def _refuse_captured_draws(layout: Layout, device: torch.device) -> Callable[[], None]:
+def _reject_captured_random_ops(layout: Layout, device: torch.device) -> Callable[[], None]:
     """Return a function that raises if a CUDA graph has recorded a random operation since now."""
     exchange = layout.exchange
     operation = "attention or local_map on sharded tensors"
-    drawn_before = captured_generator(exchange, operation, device).drawn
+    increment_before = captured_generator(exchange, operation, device).increment
 
     def check() -> None:
-        if captured_generator(exchange, operation, device).drawn != drawn_before:
+        if captured_generator(exchange, operation, device).increment != increment_before:
             raise rank_error(
                 exchange,
                 operation,

@@ -51,7 +51,7 @@ class HaloGeometry(NamedTuple):
 
     Attributes:
         dim: The negative dimension.
-        size: The number of rows of the whole tensor.
+        size: The number of rows of the full tensor.
         row_count: The number of rows of the shard.
         pieces: The pieces of the tile, in their order.
         sent: The peer and the rows of the shard for each send.
@@ -82,9 +82,9 @@ def plan_halo(
     owned = tuple(_only_run(split, position) for position in positions)
     if needed == owned:
         return None
-    own = split.group.position
-    shard = owned[own]
-    tile = needed[own]
+    own_position = split.group.position
+    shard = owned[own_position]
+    tile = needed[own_position]
     # To wrap around, imagine a copy of the tensor on either side. One peer may send rows from two
     # of them, and both ends list these in the order of the copies.
     shifts = [0]
@@ -101,7 +101,7 @@ def plan_halo(
             incoming = _overlap(peer_shard, shift, tile)
             first_row = peer_shard.start + shift + incoming.start
             start_in_tile = first_row - tile.start
-            if position == own:
+            if position == own_position:
                 if incoming:
                     pieces.append(Piece("own", start_in_tile, incoming))
                 continue
@@ -211,16 +211,16 @@ def _join(x: Tensor, halo: HaloGeometry, received: Sequence[Tensor]) -> Tensor:
     """Concatenate the pieces of a tile."""
     dim = halo.dim
     remaining = iter(received)
-    parts = []
+    chunks = []
     for source, _, rows in halo.pieces:
         if source == "own":
-            part = x.narrow(dim, rows.start, len(rows))
+            chunk = x.narrow(dim, rows.start, len(rows))
         elif source == "peer":
-            part = next(remaining)
+            chunk = next(remaining)
         else:
-            part = _zeros(x, dim, len(rows), memory_format_of(x))
-        parts.append(part)
-    return concatenate_rows(parts, dim)
+            chunk = _zeros(x, dim, len(rows), memory_format_of(x))
+        chunks.append(chunk)
+    return concatenate_rows(chunks, dim)
 
 
 def _rebuild(fetched: Sequence[tuple[HaloGeometry, Sequence[Tensor]]], x: Tensor) -> Tensor:
@@ -239,20 +239,20 @@ def _fold(
     sent = []
     terms = []
     for source, start, rows in halo.pieces:
-        part = tile.narrow(dim, start, len(rows))
+        chunk = tile.narrow(dim, start, len(rows))
         if source == "peer":
-            sent.append(part)
+            sent.append(chunk)
         elif source == "own":
             # Starting from a copy of a piece that spans the shard saves a fill and an addition.
             spans_shard = len(rows) == halo.row_count
             if shard is None and spans_shard:
-                shard = part.clone(memory_format=memory_format)
+                shard = chunk.clone(memory_format=memory_format)
             else:
-                terms.append((rows, part))
+                terms.append((rows, chunk))
     if shard is None:
         shard = _zeros(tile, dim, halo.row_count, memory_format)
 
-    sends = [(peer, part) for (peer, _), part in zip(halo.received, sent, strict=True)]
+    sends = [(peer, chunk) for (peer, _), chunk in zip(halo.received, sent, strict=True)]
     receives = [(peer, shape_with_rows(tile, dim, len(rows))) for peer, rows in halo.sent]
     with communicating():
         received = send_and_receive(

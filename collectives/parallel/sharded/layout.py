@@ -282,7 +282,7 @@ class Layout:
         return math.prod(len(split.group.ranks) for split in self.splits.values())
 
     def unsharded(self) -> Layout:
-        """Return the layout in which every rank holds the whole tensor."""
+        """Return the layout in which every rank holds the full tensor."""
         return Layout(self.exchange, {})
 
     def only(self, dims: Collection[int]) -> Layout:

@@ -61,7 +61,7 @@ Order = tuple[int, ...] | None
 
 @disable_compile
 def full_tensor(tree: T) -> T:
-    """Replace every :class:`ShardedTensor` in a pytree with a plain copy of the whole tensor.
+    """Replace every :class:`ShardedTensor` in a pytree with a plain copy of the full tensor.
 
     All ranks that share the tensor must call this function. The result is differentiable, provided
     that they all compute the same loss from it. See :func:`shard` for an example.
@@ -96,8 +96,10 @@ def localize(x: Tensor, layout: Layout) -> Tensor:
         # x is broadcast along a sharded dimension, so its gradient is summed over those ranks.
         broadcast = layout.without(own_layout.splits)
         for dim in broadcast.splits:
-            lacks_dim = x.dim() < -dim
-            require(lacks_dim or x.shape[dim] == 1, "arguments that broadcast against each other")
+            is_dim_missing = x.dim() < -dim
+            require(
+                is_dim_missing or x.shape[dim] == 1, "arguments that broadcast against each other"
+            )
         summed_axes = broadcast.axes
     _report_if_gathered(x, own_layout)
     return _localize(x, own_layout, summed_axes)
@@ -296,12 +298,12 @@ def _read(x: Tensor, layout: Layout) -> Tensor:
     contents = x._contents
     if layout.splits and not contents.views:
         return redistribute(contents.local, contents.layout, layout)
-    _, gathered = whole(x)
+    _, gathered = gather_base_and_view(x)
     resolved = gathered.resolve_conj().resolve_neg()
     return redistribute(resolved, layout.unsharded(), layout)
 
 
-def whole(x: Tensor) -> tuple[Tensor, Tensor]:
+def gather_base_and_view(x: Tensor) -> tuple[Tensor, Tensor]:
     """Gather a sharded tensor.
 
     Returns:

@@ -68,7 +68,7 @@ def local_map(
             arguments.
         out_dims: The dimension of each result, or of all, along which the results of the ranks are
             concatenated. "sum" adds them up instead.
-        check: Whether each call also runs ``function`` on the whole tensors, and compares results
+        check: Whether each call also runs ``function`` on the full tensors, and compares results
             and gradients. Use it on small inputs, without dropout, to test the declaration.
 
     Raises:
@@ -141,11 +141,11 @@ class _MappedFunction:
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
         has_split_argument = any(is_split(x) for x in args)
         if not has_split_argument:
-            whole_args = full_tensor(args)
-            whole_kwargs = full_tensor(kwargs)
-            return self.function(*whole_args, **whole_kwargs)
+            full_args = full_tensor(args)
+            full_kwargs = full_tensor(kwargs)
+            return self.function(*full_args, **full_kwargs)
         if self.check:
-            _compare_with_one_process(self, args, kwargs)
+            _compare_with_single_process(self, args, kwargs)
         token = current_operation.set("local_map")
         try:
             return self.run(*args, **kwargs)
@@ -163,9 +163,9 @@ class _MappedFunction:
         if units is None:
             # Unlike full_tensor, replicate reports the gather.
             gather = partial(replicate, layout=layout.unsharded())
-            whole_args = pytree.tree_map(gather, args)
-            whole_kwargs = full_tensor(kwargs)
-            return self.function(*whole_args, **whole_kwargs)
+            full_args = pytree.tree_map(gather, args)
+            full_kwargs = full_tensor(kwargs)
+            return self.function(*full_args, **full_kwargs)
 
         local_args, local_kwargs = _localize_arguments(args, kwargs, mapped, units)
         inputs = _tensors((local_args, local_kwargs))
@@ -182,7 +182,7 @@ class _MappedFunction:
             restore_generators()
         if _versions(inputs) != versions:
             problem = "the function writes to an argument"
-            raise _invalid(exchange, problem, "return a new tensor instead")
+            raise _invalid_call_error(exchange, problem, "return a new tensor instead")
 
         # If the largest input was sharded along another dimension, the results return to that.
         original: Layout | None = layout
@@ -201,7 +201,7 @@ class _MappedFunction:
         """Check what the function has returned, and combine each tensor in it over the ranks."""
         exchange = units.exchange
         outputs, spec = pytree.tree_flatten(result)
-        out_dims = _one_for_each(self.out_dims, outputs, "out_dims", exchange)
+        out_dims = _broadcast_dims(self.out_dims, outputs, "out_dims", exchange)
         _check_outputs(outputs, exchange)
         unused = _find_unused_inputs(outputs, inputs_by_node, exchange)
 
@@ -220,7 +220,7 @@ class _MappedFunction:
         self, args: Sequence[object], exchange: Exchange
     ) -> dict[int, _MappedInput]:
         """Return the arguments to divide, by their position."""
-        in_dims = _one_for_each(self.in_dims, args, "in_dims", exchange)
+        in_dims = _broadcast_dims(self.in_dims, args, "in_dims", exchange)
         mapped = {}
         for index, x in enumerate(args):
             in_dim = in_dims[index]
@@ -265,7 +265,7 @@ def _check_sizes(sizes: Sequence[int], exchange: Exchange) -> None:
     largest = max(sizes, default=0)
     remainders = [largest % size for size in sizes if size > 0]
     if not sizes or any(remainders):
-        raise _invalid(
+        raise _invalid_call_error(
             exchange,
             f"expected sizes along in_dims that divide the largest of them, got {sizes}",
             "pass None for an argument that each rank needs in full",
@@ -357,7 +357,7 @@ def _combine(local: Tensor, out_dim: object, units: _Units, original: Layout | N
     rows_per_unit, remainder = divmod(local.size(dim), own_unit_count)
     if remainder or not rows_per_unit:
         shape = tuple(local.shape)
-        raise _invalid(
+        raise _invalid_call_error(
             units.exchange,
             f"expected a multiple of {own_unit_count} rows along out_dims, got {shape}",
             "name the dimension that corresponds to in_dims",
@@ -367,10 +367,10 @@ def _combine(local: Tensor, out_dim: object, units: _Units, original: Layout | N
         result = assemble(local, layout, like=local)
         if original is None:
             return result
-        return _move_back(result, dim, original)
+        return _reshard_like_input(result, dim, original)
 
 
-def _move_back(result: Tensor, mapped_dim: int, original: Layout) -> Tensor:
+def _reshard_like_input(result: Tensor, mapped_dim: int, original: Layout) -> Tensor:
     """Shard a result like the input. Any layout is correct, so it is safe to guess by the size."""
     if len(original.splits) > 1:
         return result
@@ -389,7 +389,7 @@ def _move_back(result: Tensor, mapped_dim: int, original: Layout) -> Tensor:
     return relayout(result, layout)
 
 
-def _one_for_each(
+def _broadcast_dims(
     dims: object, values: Sequence[object], name: str, exchange: Exchange
 ) -> Sequence[object]:
     """Return one entry of ``in_dims`` or ``out_dims`` for each of the ``values``."""
@@ -398,7 +398,7 @@ def _one_for_each(
     if len(dims) != len(values):
         problem = f"expected {len(values)} entries in {name}, got {dims}"
         hint = "give one for each positional argument and for each result"
-        raise _invalid(exchange, problem, hint)
+        raise _invalid_call_error(exchange, problem, hint)
     return dims
 
 
@@ -408,7 +408,7 @@ def _negative_dim(x: Tensor, dim: object, name: str, exchange: Exchange) -> int:
         shape = tuple(x.shape)
         problem = f"expected a dimension of shape {shape} in {name}, got {dim!r}"
         hint = 'use None for an argument without that dimension, and "sum" for such a result'
-        raise _invalid(exchange, problem, hint)
+        raise _invalid_call_error(exchange, problem, hint)
     if dim < 0:
         return dim
     return dim - ndim
@@ -418,15 +418,15 @@ def _check_outputs(outputs: Sequence[object], exchange: Exchange) -> None:
     has_sharded = any(isinstance(y, ShardedTensor) for y in outputs)
     if has_sharded:
         problem = "the function uses a sharded tensor that is not an argument"
-        raise _invalid(exchange, problem, _PASS_AS_ARGUMENT)
+        raise _invalid_call_error(exchange, problem, _PASS_AS_ARGUMENT)
     has_only_tensors = all(y is None or isinstance(y, Tensor) for y in outputs)
     if not has_only_tensors:
         types = [type(y).__name__ for y in outputs]
         problem = f"expected tensors as results, got {types}"
-        raise _invalid(exchange, problem, "return numbers as tensors")
+        raise _invalid_call_error(exchange, problem, "return numbers as tensors")
 
 
-def _invalid(exchange: Exchange, problem: str, hint: str) -> CollectivesError:
+def _invalid_call_error(exchange: Exchange, problem: str, hint: str) -> CollectivesError:
     return rank_error(exchange, "local_map", problem, hint)
 
 
@@ -464,7 +464,7 @@ def _find_unused_inputs(
         is_leaf = hasattr(node, "variable")  # Only AccumulateGrad has this attribute.
         if is_leaf:
             problem = "the function uses a tensor that requires grad and is not an argument"
-            raise _invalid(exchange, problem, _PASS_AS_ARGUMENT)
+            raise _invalid_call_error(exchange, problem, _PASS_AS_ARGUMENT)
         if node in inputs_by_node:
             continue
         for child, _ in node.next_functions:
@@ -490,20 +490,20 @@ def _depend_on(unused: Sequence[Tensor], output: Tensor, *, is_summed: bool) -> 
 # ---- check=True ----------------------------------------------------------------------------------
 
 
-def _compare_with_one_process(
+def _compare_with_single_process(
     mapped: _MappedFunction, args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> None:
-    """Raise unless results and gradients are those that the function gives for whole tensors."""
+    """Raise unless results and gradients are those that the function gives for full tensors."""
     unchecked = replace(mapped, check=False)
     actual = _observe(unchecked, args, kwargs)
-    whole_args = full_tensor(args)
-    whole_kwargs = full_tensor(kwargs)
-    expected = _observe(mapped.function, whole_args, whole_kwargs)
+    full_args = full_tensor(args)
+    full_kwargs = full_tensor(kwargs)
+    expected = _observe(mapped.function, full_args, full_kwargs)
     for name in expected:
         difference = _describe_difference(actual[name], expected[name])
         if difference is not None:
             sharded = next(filter(is_split, args))
-            raise _invalid(
+            raise _invalid_call_error(
                 layout_of(sharded).exchange,
                 f"{name} differs from that of one process {difference}",
                 "choose in_dims along which the function is independent, or do not map it",

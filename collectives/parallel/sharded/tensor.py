@@ -1,4 +1,4 @@
-"""The ``ShardedTensor`` class: the shape of a whole tensor, and the memory of one shard."""
+"""Defines ``ShardedTensor``, which has the full tensor's shape but stores only one shard."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _META_STORAGE_SIZE = 2**48
 class Geometry(NamedTuple):
     """The shape, strides, offset and dtype that a tensor has in a single process.
 
-    A shard with fewer than two rows has no meaningful stride, so the strides of the whole tensor
+    A shard with fewer than two rows has no meaningful stride, so the strides of the full tensor
     cannot be derived from it. They are therefore stored, and are the same on all ranks.
     """
 
@@ -76,7 +76,7 @@ class Contents(NamedTuple):
 
 
 class ShardedTensor(Tensor):
-    """A tensor that behaves like the whole tensor, but of which each rank stores only some rows.
+    """A tensor that behaves like the full tensor, but of which each rank stores only some rows.
 
     The first one that a process creates wraps two functions of PyTorch, and adds a check to
     torchmetrics; see :func:`metric_sync_fn`.
@@ -137,7 +137,7 @@ class ShardedTensor(Tensor):
             return result
         # The other base of a mixed class expects what Tensor does: results of its own type.
         convert_result = vars(Tensor)["__torch_function__"].__func__
-        return convert_result(_other_base(cls), lambda: result, ())
+        return convert_result(_unmixed_class(cls), lambda: result, ())
 
     @classmethod
     @disable_compile
@@ -201,7 +201,7 @@ def _mixed_class(cls: type[Tensor]) -> type[ShardedTensor]:
     return type(f"Sharded{cls.__name__}", (cls, _INSTANCE_CLASS), {"__module__": cls.__module__})
 
 
-def _other_base(cls: type[Tensor]) -> type[Tensor]:
+def _unmixed_class(cls: type[Tensor]) -> type[Tensor]:
     """Invert :func:`_mixed_class`: return the class that a tensor would have in one process."""
     if cls is _INSTANCE_CLASS:
         return Tensor
@@ -212,7 +212,7 @@ def _other_base(cls: type[Tensor]) -> type[Tensor]:
 
 def with_class_of(x: Tensor, source: Tensor) -> Tensor:
     """Give ``x`` the subclass and the attributes of ``source``, not counting ``ShardedTensor``."""
-    cls = _other_base(type(source))
+    cls = _unmixed_class(type(source))
     if cls is not Tensor:
         x = x.as_subclass(cls)
         x.__dict__.update(source.__dict__)

@@ -46,7 +46,7 @@ def redistribute(local: Tensor, source: Layout, target: Layout) -> Tensor:
     # This rank now has all rows of the remaining dimensions, so it only has to drop some.
     for dim, new in target.splits.items():
         if dim not in destinations.values():
-            local = _own_rows(local, dim, new)
+            local = _take_local_rows(local, dim, new)
     return local
 
 
@@ -175,10 +175,10 @@ def _move_rows(exchange: Exchange, local: Tensor, dim: int, old: Split, new: Spl
     Rank 0 keeps the first piece and sends the second. Rank 1 puts that before its own piece.
     """
     ranks = old.group.ranks
-    own = old.group.position
+    own_position = old.group.position
     lengths, (senders, receivers) = overlay([old, new])
-    is_outgoing = senders == own
-    is_incoming = receivers == own
+    is_outgoing = senders == own_position
+    is_incoming = receivers == own_position
     local_lengths = lengths * is_outgoing
     local_starts = _starts(local_lengths)
 
@@ -187,12 +187,14 @@ def _move_rows(exchange: Exchange, local: Tensor, dim: int, old: Split, new: Spl
         return _take(local, dim, local_starts[pieces], lengths[pieces])
 
     outgoing_receivers = np.unique(receivers[is_outgoing]).tolist()
-    sends = [(ranks[other], rows_for(other)) for other in outgoing_receivers if other != own]
+    sends = [
+        (ranks[other], rows_for(other)) for other in outgoing_receivers if other != own_position
+    ]
     expected = {}  # Its keys are positions in the group.
     incoming_senders = senders[is_incoming]
     incoming_lengths = lengths[is_incoming]
     for sender in np.unique(incoming_senders).tolist():
-        if sender != own:
+        if sender != own_position:
             piece_lengths = incoming_lengths[incoming_senders == sender]
             row_count = int(piece_lengths.sum())
             expected[sender] = shape_with_rows(local, dim, row_count)
@@ -204,7 +206,7 @@ def _move_rows(exchange: Exchange, local: Tensor, dim: int, old: Split, new: Spl
         )
 
     blocks = dict(zip(expected, received, strict=True))
-    blocks[own] = rows_for(own)
+    blocks[own_position] = rows_for(own_position)
     sorted_blocks = [blocks[sender] for sender in sorted(blocks)]
     by_sender = concatenate_rows(sorted_blocks, dim)
     return _to_global_order(by_sender, dim, incoming_senders, incoming_lengths)
@@ -213,14 +215,14 @@ def _move_rows(exchange: Exchange, local: Tensor, dim: int, old: Split, new: Spl
 # ---- selecting runs ------------------------------------------------------------------------------
 
 
-def concatenate_rows(parts: list[Tensor], dim: int) -> Tensor:
-    """Like ``torch.cat``, but without copying a single part."""
-    if len(parts) == 1:
-        return parts[0]
-    return torch.cat(parts, dim)
+def concatenate_rows(chunks: list[Tensor], dim: int) -> Tensor:
+    """Like ``torch.cat``, but skips the copy if there is only one chunk."""
+    if len(chunks) == 1:
+        return chunks[0]
+    return torch.cat(chunks, dim)
 
 
-def _own_rows(x: Tensor, dim: int, split: Split) -> Tensor:
+def _take_local_rows(x: Tensor, dim: int, split: Split) -> Tensor:
     """Select this rank's rows from a tensor that has all of them."""
     runs = split.is_local
     starts = split.starts[runs]
@@ -259,8 +261,8 @@ def _take(x: Tensor, dim: int, starts: Integers, lengths: Integers) -> Tensor:
 
     if len(starts) <= _MAX_CONCATENATED_RUNS:
         runs = zip(starts.tolist(), lengths.tolist(), strict=True)
-        parts = [x.narrow(dim, start, length) for start, length in runs]
-        return torch.cat(parts, dim)
+        chunks = [x.narrow(dim, start, length) for start, length in runs]
+        return torch.cat(chunks, dim)
 
     # All rows of a run move by the same distance. Runs of 2 and 3 rows from 5 and from 0 end up at
     # 0 and 2, so the distances are 5 and -2, and the rows are [0, 1, 2, 3, 4] + [5, 5, -2, -2, -2].

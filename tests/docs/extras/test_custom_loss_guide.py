@@ -225,7 +225,7 @@ class LossWithHead(torch.nn.Module):
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("sampling", ["uneven", "padded", "drop_last"])
 @pytest.mark.ranks(3)
-def test_trainer_has_the_weights_and_logs_of_one_process(rank: int, sampling: str) -> None:
+def test_trainer_has_the_weights_and_logs_of_single_process(rank: int, sampling: str) -> None:
     torch.manual_seed(0)
     dataset = TensorDataset(*(torch.randn(10, 5) + 0.7 * torch.randn(2, 10, 5)))
     reference = guide.Embedder(torch.nn.Linear(5, 4), LossWithHead())

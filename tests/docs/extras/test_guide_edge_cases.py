@@ -74,7 +74,7 @@ def test_scan_and_its_gradients_for_any_shards(sizes: list[int]) -> None:
 @pytest.mark.parametrize(
     ("kernel_size", "sizes"), [(1, [2, 2]), (1, [1]), (2, [1, 1, 1]), (4, [2]), (4, [3, 5, 1])]
 )
-def test_causal_conv_equals_one_process(kernel_size: int, sizes: list[int]) -> None:
+def test_causal_conv_equals_single_process(kernel_size: int, sizes: list[int]) -> None:
     causal_conv = run_recipe(SEQUENCES, "def causal_conv", [12])["causal_conv"]
     x = torch.randn(2, 3, sum(sizes), dtype=torch.float64, requires_grad=True)
     weight = torch.randn(3, 1, kernel_size, dtype=torch.float64)
@@ -92,7 +92,7 @@ def test_causal_conv_equals_one_process(kernel_size: int, sizes: list[int]) -> N
 
 
 @pytest.mark.parametrize("sizes", [[2] * 6, [5, 2, 5], [0, 12]], ids=str)
-def test_causal_conv_refuses_a_short_shard(sizes: list[int]) -> None:
+def test_causal_conv_rejects_a_short_shard(sizes: list[int]) -> None:
     message = "expected shards of at least 3 rows"
     assert message in (ROOT / SEQUENCES).read_text("utf-8")
     with pytest.raises(ArgumentError, match=f"{message}, got {min(sizes)}"):

@@ -45,7 +45,7 @@ def test_code_runs(page: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:::lightning")
 @pytest.mark.ranks(3, timeout=60)
-def test_mixture_returns_the_own_rows_of_uneven_batches(rank: int) -> None:
+def test_mixture_returns_the_local_samples_of_uneven_batches(rank: int) -> None:
     namespace: dict[str, Any] = {"__name__": "experts"}
     exec(script("docs/howto/per_rank_weights.md", "experts.py"), namespace)
     torch.manual_seed(0)

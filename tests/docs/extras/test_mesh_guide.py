@@ -118,7 +118,7 @@ def check_job(name: str, tiles: tuple[int, int], directory: Path, device: str = 
 
 @pytest.mark.sample("ranks=4")
 @pytest.mark.ranks(1, 4, 8, timeout=120)
-def test_job_matches_one_process(world_size: int, tmp_path: Path) -> None:
+def test_job_matches_single_process(world_size: int, tmp_path: Path) -> None:
     check_job("tiles", (2, 2) if world_size > 1 else (1, 1), tmp_path)
 
 
@@ -127,7 +127,7 @@ def test_job_matches_one_process(world_size: int, tmp_path: Path) -> None:
     "name", ["hosts", "masked", pytest.param("learned_map", marks=needs_model_parallel)]
 )
 @pytest.mark.ranks(4, 6, timeout=120)
-def test_recipe_matches_one_process(name: str, world_size: int, tmp_path: Path) -> None:
+def test_recipe_matches_single_process(name: str, world_size: int, tmp_path: Path) -> None:
     """Six ranks are two replicas of three tiles, which a DTensor cuts unlike ``local_slices``."""
     check_job(name, (2, 2) if world_size == 4 else (1, 3), tmp_path)
 
@@ -138,18 +138,18 @@ def test_recipe_matches_one_process(name: str, world_size: int, tmp_path: Path) 
 )
 @accelerator.lightning_ddp
 @accelerator.ranks(4)
-def test_job_matches_one_process_on_gpus(name: str, rows: int, tmp_path: Path) -> None:
+def test_job_matches_single_process_on_gpus(name: str, rows: int, tmp_path: Path) -> None:
     check_job(name, (rows, 2), tmp_path, "cuda")
 
 
 def check_stencil(
     tiled: Callable[[Tensor, Exchange[Mesh]], Tensor],
-    whole: Callable[[Tensor], Tensor],
+    full: Callable[[Tensor], Tensor],
     batch: tuple[int, ...] = (),
 ) -> None:
     """Compare the values and the gradients of two stencils, on 2 x 3 uneven tiles."""
     field = torch.randn(*batch, 7, 10, dtype=torch.float64, requires_grad=True)
-    expected = whole(field)
+    expected = full(field)
     (gradient,) = torch.autograd.grad(expected.square().sum(), field)
 
     def program(adapter: Any) -> None:
@@ -170,29 +170,29 @@ def test_condition_on_each_wall() -> None:
     def blur(padded: Tensor) -> Tensor:
         return padded.unfold(0, 3, 1).unfold(1, 3, 1).mean((2, 3))
 
-    def whole(u: Tensor) -> Tensor:
+    def full(u: Tensor) -> Tensor:
         u = torch.cat([torch.full_like(u[:1], 9), u, u[-1:]])
         return blur(torch.cat([-u[:, :1], u, u[:, -1:] + 0.5], dim=1))
 
-    check_stencil(lambda u, exchange: blur(pad_with_walls(u, exchange)), whole)
+    check_stencil(lambda u, exchange: blur(pad_with_walls(u, exchange)), full)
 
 
 @pytest.mark.parametrize("ticks", [1, 3])
 def test_wide_halo_lasts_for_several_ticks(ticks: int) -> None:
-    def whole(u: Tensor) -> Tensor:
+    def full(u: Tensor) -> Tensor:
         for _ in range(2 * ticks):
             u = pad(u, (1, 1, 1, 1))
             u = (u[:-2, 1:-1] + u[2:, 1:-1] + u[1:-1, :-2] + u[1:-1, 2:]) / 4
         return u
 
-    check_stencil(partial(load_function(PAGE, "diffuse"), rounds=2, ticks=ticks), whole)
+    check_stencil(partial(load_function(PAGE, "diffuse"), rounds=2, ticks=ticks), full)
 
 
 def test_bilinear_upsampling() -> None:
     upsample = load_function(PAGE, "upsample")
     to_channels = nn.PixelUnshuffle(2)  # The result then has the cells of the input.
-    whole = nn.Sequential(nn.Upsample(scale_factor=2, mode="bilinear"), to_channels)
-    check_stencil(lambda x, exchange: to_channels(upsample(x, exchange)), whole, batch=(1, 2))
+    full = nn.Sequential(nn.Upsample(scale_factor=2, mode="bilinear"), to_channels)
+    check_stencil(lambda x, exchange: to_channels(upsample(x, exchange)), full, batch=(1, 2))
 
 
 @pytest.mark.parametrize(

@@ -56,8 +56,8 @@ def test_unchanged_loss_on_uneven_and_empty_batches(rank: int) -> None:
 
 @pytest.mark.ranks(4, timeout=60)
 def test_convolution_of_tiles(rank: int) -> None:
-    def tile_of(whole: Tensor) -> Tensor:
-        return whole.chunk(2, dim=-2)[rank // 2].chunk(2, dim=-1)[rank % 2]
+    def tile_of(full: Tensor) -> Tensor:
+        return full.chunk(2, dim=-2)[rank // 2].chunk(2, dim=-1)[rank % 2]
 
     in_constructor, _, in_step = HALO.partition("\n")
     namespace = make_namespace(Mesh=Mesh)

@@ -91,7 +91,7 @@ def test_cell_of_a_rival(row: str, column: str, tmp_path: Path) -> None:
 
 @pytest.mark.ranks(1, backend=None, timeout=90)
 @pytest.mark.parametrize("row", CASES)
-def test_our_cell_holds_for_all_gather_and_exchange(row: str, tmp_path: Path) -> None:
+def test_our_cell_applies_to_all_gather_and_exchange(row: str, tmp_path: Path) -> None:
     outcome = observe(CASES[row], our_gather, tmp_path / "gather")
     of_exchange = observe(CASES[row], our_exchange, tmp_path / "exchange")
     if of_exchange != outcome:

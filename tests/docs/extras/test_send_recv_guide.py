@@ -36,7 +36,7 @@ def scripts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-def train_in_one_process(model: nn.Module, batches: list[Tensor]) -> None:
+def train_in_single_process(model: nn.Module, batches: list[Tensor]) -> None:
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     for inputs in batches:
         optimizer.zero_grad()
@@ -46,18 +46,18 @@ def train_in_one_process(model: nn.Module, batches: list[Tensor]) -> None:
 
 @pytest.mark.sample("ranks=3")
 @pytest.mark.ranks(1, 2, 3, 4, 8, timeout=100)
-def test_pipeline_equals_one_process(scripts: Path) -> None:
+def test_pipeline_equals_single_process(scripts: Path) -> None:
     script = runpy.run_path(str(scripts / "pipeline.py"), run_name="__main__")
-    whole = script["make_model"]()
-    train_in_one_process(whole, [torch.randn(14, 8) for _ in range(3)])
-    expected = script["own_stage"](whole, Exchange(Ring, RawDDPAdapter()))
+    full = script["make_model"]()
+    train_in_single_process(full, [torch.randn(14, 8) for _ in range(3)])
+    expected = script["own_stage"](full, Exchange(Ring, RawDDPAdapter()))
     assert_close(script["stage"].state_dict(), expected.state_dict())
 
 
 @pytest.mark.sample("ranks=3")
 @pytest.mark.filterwarnings("ignore:::lightning")
 @pytest.mark.ranks(1, 2, 3, timeout=100)
-def test_trainer_equals_one_process(scripts: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_trainer_equals_single_process(scripts: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def trainer_on_these_ranks(**options: Any) -> Any:
         del options["devices"]
         options.setdefault("use_distributed_sampler", True)  # This is Lightning's default.
@@ -68,27 +68,27 @@ def test_trainer_equals_one_process(scripts: Path, monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr(lightning, "Trainer", trainer_on_these_ranks)
     script = runpy.run_path("pipeline_lightning.py", run_name="__main__")
     inputs = script["inputs"]
-    whole = script["make_model"]()
-    train_in_one_process(whole, inputs.split(14))
-    assert_close(torch.cat(script["outputs"]), whole(inputs))
-    assert_close(torch.load("pipeline.ckpt")["state_dict"], whole.state_dict(prefix="layers."))
+    full = script["make_model"]()
+    train_in_single_process(full, inputs.split(14))
+    assert_close(torch.cat(script["outputs"]), full(inputs))
+    assert_close(torch.load("pipeline.ckpt")["state_dict"], full.state_dict(prefix="layers."))
     torch.distributed.destroy_process_group()
-    assert_close(script["Pipeline"].load_from_checkpoint("pipeline.ckpt")(inputs), whole(inputs))
+    assert_close(script["Pipeline"].load_from_checkpoint("pipeline.ckpt")(inputs), full(inputs))
 
 
 @pytest.mark.parametrize("sizes", [(1,), (1, 1, 1), (5, 5), (14, 16)], ids=str)
 def test_loss_of_a_short_batch(scripts: Path, sizes: tuple[int, ...]) -> None:
     script = runpy.run_path(str(scripts / "pipeline.py"))
-    whole = script["make_model"]()
+    full = script["make_model"]()
     batches = [torch.randn(size, 8) for size in sizes]
 
     def program(adapter: Adapter) -> Any:
         exchange = Exchange(Ring, adapter)
         x = batches[exchange.rank]
-        stage = script["own_stage"](whole, exchange)
+        stage = script["own_stage"](full, exchange)
         return script["pipeline_loss"](stage, exchange, x, x.argmax(1))
 
-    expected = cross_entropy(whole(batches[0]), batches[0].argmax(1))
+    expected = cross_entropy(full(batches[0]), batches[0].argmax(1))
     assert_close(simulate(len(sizes), program)[-1], expected)
 
 
@@ -103,7 +103,7 @@ def check_two_pipelines(device: str, *, by_hand: bool) -> None:
             step_by_hand(self.layers, self.exchange, *batch, backward=self.manual_backward)
             self.optimizers().step()
 
-    whole = script["make_model"]()
+    full = script["make_model"]()
     inputs = torch.randn(30, 8)  # The last batch of each pipeline has one sample.
     model = (ByHand if by_hand else pipelines)(TensorDataset(inputs, inputs.argmax(1)))
     model.automatic_optimization = not by_hand
@@ -116,10 +116,10 @@ def check_two_pipelines(device: str, *, by_hand: bool) -> None:
     )
     trainer.fit(model)
     trainer.save_checkpoint("two_pipelines.ckpt")
-    train_in_one_process(whole, list(inputs.split(14)))
+    train_in_single_process(full, list(inputs.split(14)))
     saved = torch.load("two_pipelines.ckpt", map_location="cpu")["state_dict"]
-    assert_close(saved, whole.state_dict(prefix="layers."))
-    own_layers = whole[4:] if trainer.global_rank % 2 else whole[:4]
+    assert_close(saved, full.state_dict(prefix="layers."))
+    own_layers = full[4:] if trainer.global_rank % 2 else full[:4]
     assert_close(model.layers.state_dict(), own_layers.state_dict())
 
 
@@ -127,7 +127,7 @@ def check_two_pipelines(device: str, *, by_hand: bool) -> None:
 @pytest.mark.filterwarnings("ignore:::lightning")
 @pytest.mark.parametrize("sender", ["autograd", "hand"])
 @pytest.mark.ranks(4, timeout=100)
-def test_two_pipelines_equal_one_process(
+def test_two_pipelines_equal_single_process(
     sender: str, scripts: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(scripts)
@@ -150,22 +150,22 @@ def test_two_pipelines_on_an_accelerator(
 @pytest.mark.parametrize(("pipelines", "stages"), [(1, 1), (2, 1), (1, 2), (2, 3)])
 def test_scale_of_gradients_that_are_sent_by_hand(pipelines: int, stages: int) -> None:
     step_by_hand = load_function(PAGE, "step_by_hand")
-    whole = nn.Sequential(*(nn.Linear(8, 8) for _ in range(stages)))
+    full = nn.Sequential(*(nn.Linear(8, 8) for _ in range(stages)))
     inputs = torch.randn(6, 8)
     mesh = Mesh((pipelines, stages), axes=("data", "stage"))
 
     def program(adapter: Adapter) -> list[Tensor | None]:
         exchange = Exchange(mesh, adapter)
         pipeline, stage = mesh.coords(exchange.rank)
-        layer = deepcopy(whole[stage])
+        layer = deepcopy(full[stage])
         rank_local(layer, exchange, "weight", "bias", samples="same", axis="stage")
         x = inputs.chunk(pipelines)[pipeline]
         step_by_hand(layer, exchange, x, x.argmax(1), backward=torch.autograd.backward)
         return [parameter.grad for parameter in layer.parameters()]
 
     gradients = simulate(mesh.size, program)
-    cross_entropy(whole(inputs), inputs.argmax(1)).backward()
-    expected = [[parameter.grad for parameter in layer.parameters()] for layer in whole]
+    cross_entropy(full(inputs), inputs.argmax(1)).backward()
+    expected = [[parameter.grad for parameter in layer.parameters()] for layer in full]
     assert_close(gradients, expected * pipelines)
 
 
@@ -202,7 +202,7 @@ def gradient_through(name: str) -> Tensor | None:
 
 @pytest.mark.parametrize(("name", "gradients"), [("swap", [2, 1]), ("ask", [3, 2])])
 @pytest.mark.ranks(2)
-def test_habit_of_isend_and_its_remedy(name: str, gradients: list[int], rank: int) -> None:
+def test_habit_of_isend_and_its_fix(name: str, gradients: list[int], rank: int) -> None:
     assert gradient_through(name) == gradients[rank]
     with pytest.raises(ExchangeMismatch) as caught:
         gradient_through(f"{name}_fails")

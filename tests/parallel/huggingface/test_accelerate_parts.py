@@ -1,4 +1,4 @@
-"""Accelerate would restore the part of rank 0 on every rank, so rank-local parts are refused."""
+"""Rank-local parameters are rejected, since Accelerate would restore rank 0's on every rank."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ accelerate = pytest.importorskip("accelerate")
 safetensors = pytest.importorskip("safetensors.torch")
 
 
-def marked_model(adapter: Adapter) -> torch.nn.Linear:
+def rank_local_model(adapter: Adapter) -> torch.nn.Linear:
     model = torch.nn.Linear(1, 1)
     torch.nn.init.constant_(model.weight, adapter.rank)
     rank_local(model, Exchange(Ring, adapter), "weight", samples="own")
@@ -25,29 +25,29 @@ def marked_model(adapter: Adapter) -> torch.nn.Linear:
 
 
 @pytest.mark.ranks(2)
-def test_parts_are_refused_under_an_accelerator_of_several_processes(rank: int) -> None:
+def test_rank_local_is_rejected_under_a_multi_process_accelerator(rank: int) -> None:
     os.environ.update(RANK="0", LOCAL_RANK="-1", WORLD_SIZE="1", LOCAL_WORLD_SIZE="1")
     accelerate.state.AcceleratorState._reset_state(reset_partial_state=True)
     accelerate.Accelerator(cpu=True)
-    marked_model(RawDDPAdapter())
+    rank_local_model(RawDDPAdapter())
 
     os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE="2", LOCAL_WORLD_SIZE="2")
     accelerate.state.AcceleratorState._reset_state(reset_partial_state=True)
-    marked_model(RawDDPAdapter())  # Importing Accelerate is harmless.
+    rank_local_model(RawDDPAdapter())  # Importing Accelerate is harmless.
 
     accelerator = accelerate.Accelerator(cpu=True)
-    marked_model(RawDDPAdapter(alone=True))
+    rank_local_model(RawDDPAdapter(alone=True))
     with pytest.raises(ContextError, match="rank_local: this job has an Accelerator"):
-        marked_model(RawDDPAdapter())
+        rank_local_model(RawDDPAdapter())
     with pytest.raises(ContextError, match="rank_local: HFTrainerAdapter does not accept"):
-        marked_model(HFTrainerAdapter(accelerator))
+        rank_local_model(HFTrainerAdapter(accelerator))
 
 
 def test_the_documented_limit_of_safetensors() -> None:
-    first, _ = simulate(2, lambda adapter: marked_model(adapter).state_dict())
+    first, _ = simulate(2, lambda adapter: rank_local_model(adapter).state_dict())
 
     def program(adapter: Adapter) -> float:
-        model = marked_model(adapter)
+        model = rank_local_model(adapter)
         if adapter.rank == 1:
             with pytest.raises(CheckpointError, match="the weights are part 0 of 2"):
                 model.load_state_dict(first)

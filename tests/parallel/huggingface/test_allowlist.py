@@ -19,7 +19,7 @@ from tests.support.context_jobs import (
     Job,
     check,
     meshes,
-    refuses_gathers,
+    rejects_gathers,
 )
 from tests.support.language_models import (
     small_model,
@@ -30,8 +30,8 @@ from tests.support.language_models import (
     "model_type", ["llama", pytest.param("gemma4_text", marks=pytest.mark.matrix)]
 )
 @pytest.mark.parametrize("name", ["layers.0", "layers.0.mlp", "layers.1.self_attn.q_proj", "norm"])
-@refuses_gathers
-def test_hooks_see_whole_tensors_and_only_real_calls(model_type: str, name: str) -> None:
+@rejects_gathers
+def test_hooks_see_full_tensors_and_only_real_calls(model_type: str, name: str) -> None:
     def job(model: Any, x: Tensor) -> tuple[Tensor, ...]:
         seen: list[Tensor] = []
         module = model.model.get_submodule(name)
@@ -106,13 +106,13 @@ def functional_weights(model: Any, x: Tensor) -> tuple[Tensor, ...]:
     ],
 )
 @meshes
-@refuses_gathers
-def test_user_code_inside_a_layer_sees_whole_tensors(job: Job, shape: tuple[int, int]) -> None:
+@rejects_gathers
+def test_user_code_inside_a_layer_sees_full_tensors(job: Job, shape: tuple[int, int]) -> None:
     check(small_model(), job, shape)
 
 
 @pytest.mark.ranks(2)
-@refuses_gathers
+@rejects_gathers
 def test_shards_share_the_random_weights_of_an_adapter() -> None:
     from peft import LoHaConfig, get_peft_model
 

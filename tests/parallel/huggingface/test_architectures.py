@@ -21,13 +21,13 @@ from collectives.parallel import (
     to_local,
 )
 from collectives.parallel.conversion import find_conversions
-from collectives.parallel.huggingface.allowlist import is_stock
+from collectives.parallel.huggingface.allowlist import is_allowlisted
 from collectives.testing import simulate
 from tests.support import accelerator
 from tests.support.context_jobs import (
     BATCHES,
     model_and_batches,
-    refuses_gathers,
+    rejects_gathers,
     saved_bytes,
 )
 from tests.support.language_models import (
@@ -66,7 +66,7 @@ def test_architecture_behaves_as_documented(model_type: str, result: str) -> Non
         # It does not scale its attention scores, which amplifies rounding errors in float32.
         model = small_model(model_type, initializer_range=0.02).double()
     model.train(model_type != "phimoe")  # In training mode, its router is random.
-    assert is_stock(model)  # Otherwise its layers would take the slower path.
+    assert is_allowlisted(model)  # Otherwise its layers would take the slower path.
     if result == "sharded tensors":
         with gather_debug_mode("warn", 2048), pytest.warns(GatherWarning):
             assert sharding_error(model, BATCHES) < 1e-5
@@ -87,15 +87,15 @@ def test_architecture_behaves_as_documented(model_type: str, result: str) -> Non
     [pytest.param({"size": 2}, marks=pytest.mark.matrix), {"size": 3}, BOTH_AXES],
     ids=str,
 )
-@refuses_gathers
-def test_architectures_that_the_ring_cannot_serve(name: str, options: dict[str, Any]) -> None:
+@rejects_gathers
+def test_architectures_that_the_ring_does_not_support(name: str, options: dict[str, Any]) -> None:
     model, batches = model_and_batches(name)
     assert sharding_error(model, batches, **options) < 1e-5
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ARCHITECTURES)
-@refuses_gathers
+@rejects_gathers
 def test_one_and_five_ranks_and_bf16(name: str) -> None:
     model, batches = model_and_batches(name, BATCHES[1:2])
     assert sharding_error(model, batches, 1) < 1e-5
@@ -107,7 +107,7 @@ def test_one_and_five_ranks_and_bf16(name: str) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ARCHITECTURES)
 @pytest.mark.ranks(2, timeout=120)
-@refuses_gathers
+@rejects_gathers
 def test_memory_and_computation_are_divided(name: str) -> None:
     original, (batch,) = model_and_batches(name, [make_batch("plain", 256, batch_size=1)])
     model = context_parallel(deepcopy(original), Exchange(Ring, RawDDPAdapter()))
@@ -125,7 +125,7 @@ def test_memory_and_computation_are_divided(name: str) -> None:
 
 
 @pytest.mark.slow
-@refuses_gathers
+@rejects_gathers
 def test_a_model_with_an_unknown_mixer_still_divides_its_memory() -> None:
     original, batch = small_model("bloom"), make_batch("plain", 128)
 
@@ -138,7 +138,7 @@ def test_a_model_with_an_unknown_mixer_still_divides_its_memory() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["qwen3_5_text", "gpt_oss"])
-@refuses_gathers
+@rejects_gathers
 def test_a_data_parallel_axis(name: str) -> None:
     model, batches = small_model(name), [make_batch("padded"), make_batch("plain", 30)]
     expected = [loss_and_gradient(model, batch)[1] for batch in batches]
@@ -154,7 +154,7 @@ def test_a_data_parallel_axis(name: str) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("use_reentrant", [False, True])
 @pytest.mark.parametrize("name", ["qwen3_5_text", "gpt_oss", "recurrent_gemma"])
-@refuses_gathers
+@rejects_gathers
 def test_gradient_checkpointing(name: str, use_reentrant: bool) -> None:
     def step(model: Any, batch: Batch) -> tuple[Tensor, Tensor]:
         model.gradient_checkpointing_enable({"use_reentrant": use_reentrant})
@@ -166,7 +166,7 @@ def test_gradient_checkpointing(name: str, use_reentrant: bool) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["gemma2", "qwen3_5_text", "gemma3"])
-@refuses_gathers
+@rejects_gathers
 def test_generation_and_other_models_are_not_affected(name: str) -> None:
     original, (batch, *_) = model_and_batches(name)
     prompt: Any = {key: x for key, x in batch.items() if key != "labels"}
@@ -184,7 +184,7 @@ def test_generation_and_other_models_are_not_affected(name: str) -> None:
 @pytest.mark.slow
 @accelerator.ranks(3)
 @pytest.mark.parametrize("name", ARCHITECTURES)
-@refuses_gathers
+@rejects_gathers
 def test_on_an_accelerator(name: str) -> None:
     exchange, device = Exchange(Ring, RawDDPAdapter()), accelerator.device()
     original, (_, batch, _) = model_and_batches(name)

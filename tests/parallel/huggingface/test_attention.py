@@ -20,7 +20,7 @@ from collectives.parallel import (
 from tests.support.context_jobs import (
     BATCHES,
     model_and_batches,
-    refuses_gathers,
+    rejects_gathers,
 )
 from tests.support.language_models import (
     loss_and_gradient,
@@ -35,7 +35,7 @@ from tests.support.sharded import gather_debug_mode
     ("size", "heads", "kv_heads"),
     [(1, 4, 2), (2, 4, 2), (2, 6, 3), (3, 6, 2), (3, 4, 1), (5, 8, 2)],
 )
-@refuses_gathers
+@rejects_gathers
 def test_ulysses_with_grouped_and_indivisible_heads(size: int, heads: int, kv_heads: int) -> None:
     model = small_model("mistral", num_attention_heads=heads, num_key_value_heads=kv_heads)
     attention = functional.scaled_dot_product_attention
@@ -47,7 +47,7 @@ def test_ulysses_with_grouped_and_indivisible_heads(size: int, heads: int, kv_he
 
 
 @pytest.mark.slow
-@refuses_gathers
+@rejects_gathers
 def test_with_fewer_heads_than_ranks_keys_and_values_are_gathered() -> None:
     with gather_debug_mode("warn", 2048), pytest.warns(GatherWarning):
         assert sharding_error(small_model("gpt_oss"), BATCHES[1:], 5) < 1e-5
@@ -57,7 +57,7 @@ def test_with_fewer_heads_than_ranks_keys_and_values_are_gathered() -> None:
 @pytest.mark.parametrize(
     ("size", "axis"), [((2, 2), (0, 1)), ((2, 3), (1, 0)), ((1, 2), (0, 1)), ((2, 1), (0, 1))]
 )
-@refuses_gathers
+@rejects_gathers
 def test_ring_and_ulysses_on_two_axes(size: tuple[int, int], axis: tuple[int, int]) -> None:
     batches = [*BATCHES, make_batch("plain", 9), make_batch("plain", 2)]
     assert sharding_error(small_model("mistral"), batches, size, axis=axis) < 1e-5
@@ -65,7 +65,7 @@ def test_ring_and_ulysses_on_two_axes(size: tuple[int, int], axis: tuple[int, in
 
 @pytest.mark.slow
 @pytest.mark.ranks(2, 3, 4, timeout=120)
-@refuses_gathers
+@rejects_gathers
 def test_attention_dropout_has_the_right_distribution(world_size: int) -> None:
     """All values are one, so an output of attention is the kept share of its weights, rescaled."""
     mesh = Mesh((2, 2) if world_size == 4 else (world_size,))
@@ -100,7 +100,7 @@ def test_attention_dropout_has_the_right_distribution(world_size: int) -> None:
 
 
 @pytest.mark.slow
-@refuses_gathers
+@rejects_gathers
 def test_custom_attention_functions_see_all_heads_and_tokens() -> None:
     from transformers import AttentionInterface
 
@@ -119,7 +119,7 @@ def test_custom_attention_functions_see_all_heads_and_tokens() -> None:
         AttentionInterface.register("sdpa", sdpa)
 
 
-@refuses_gathers
+@rejects_gathers
 def test_the_ring_names_what_it_cannot_reproduce() -> None:
     cases: list[Any] = [
         (small_model("gpt2", attn_pdrop=0.1), BATCHES, "the option dropout"),

@@ -214,7 +214,7 @@ def test_head_that_is_replaced_after_the_conversion() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("head", HEADS)
 @pytest.mark.parametrize("autocast", [False, True], ids=["bf16", "autocast"])
-def test_half_precision_is_as_accurate_as_one_process(head: str, autocast: bool) -> None:
+def test_half_precision_is_as_accurate_as_single_process(head: str, autocast: bool) -> None:
     model, batch = small_model(HEADS[head], num_hidden_layers=0), make_batch("plain", 2000)
     model.lm_head.weight = nn.Parameter(model.lm_head.weight.bfloat16().float())
     model.model.requires_grad_(False)
@@ -245,7 +245,7 @@ class ReverseGradient(torch.autograd.Function):
 
 reverse_gradient: Any = ReverseGradient.apply
 
-REFUSED: dict[str, Callable[[Tensor, Tensor], Any]] = {
+REJECTED: dict[str, Callable[[Tensor, Tensor], Any]] = {
     "z-loss": lambda _, y: y.logsumexp(-1),
     "in place": lambda _, y: y.mul_(2),
     "one class": lambda _, y: y[:, :, 0],
@@ -262,7 +262,7 @@ REFUSED: dict[str, Callable[[Tensor, Tensor], Any]] = {
 }
 
 
-def assert_refused(model: Any, step: Any = loss_and_gradient) -> None:
+def assert_rejected(model: Any, step: Any = loss_and_gradient) -> None:
     def program(adapter: Adapter) -> None:
         with pytest.raises(ArgumentError, match=r"cannot fuse the loss.*rank.*fused_loss=False"):
             step(fused(model, adapter), BATCH)
@@ -271,45 +271,45 @@ def assert_refused(model: Any, step: Any = loss_and_gradient) -> None:
 
 
 @pytest.mark.sample("z-loss")
-@pytest.mark.parametrize("name", REFUSED)
-def test_other_uses_of_the_logits_are_refused(name: str) -> None:
+@pytest.mark.parametrize("name", REJECTED)
+def test_other_uses_of_the_logits_are_rejected(name: str) -> None:
     def hook(_: nn.Module, args: Any, logits: Tensor) -> None:
-        REFUSED[name](args[0], logits)
+        REJECTED[name](args[0], logits)
 
     model = small_model()
     model.lm_head.register_forward_hook(hook)
-    assert_refused(model)
+    assert_rejected(model)
 
 
 @pytest.mark.slow
-def test_backward_hook_is_refused() -> None:
+def test_backward_hook_is_rejected() -> None:
     model = small_model()
     model.lm_head.register_full_backward_pre_hook(lambda _, grads: (-grads[0],))
-    assert_refused(model)
+    assert_rejected(model)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("head", HEADS)
-def test_double_backward_is_refused(head: str) -> None:
+def test_double_backward_is_rejected(head: str) -> None:
     def step(model: Any, batch: Any) -> None:
         torch.autograd.grad(model(**batch).loss, model.lm_head.weight, create_graph=True)
 
-    assert_refused(small_model(HEADS[head]), step)
+    assert_rejected(small_model(HEADS[head]), step)
 
 
 @pytest.mark.slow
-def test_head_without_a_linear_function_is_refused() -> None:
+def test_head_without_a_linear_function_is_rejected() -> None:
     class Head(nn.Linear):
         def forward(self, x: Tensor) -> Tensor:
             return x @ self.weight.T
 
     model = small_model()
     model.lm_head = Head(32, 128)
-    assert_refused(model)
+    assert_rejected(model)
 
 
 @pytest.mark.slow
-def test_model_without_a_head_is_refused() -> None:
+def test_model_without_a_head_is_rejected() -> None:
     for model in (NanoGPT(), small_model(head="ForSequenceClassification")):
         with pytest.raises(ArgumentError, match="fused_loss=True expects"):
             simulate(1, partial(fused, model))
@@ -484,7 +484,7 @@ def test_no_allocation_grows_with_tokens_times_vocabulary() -> None:
     check_allocations()
 
 
-def test_memory_is_also_saved_in_one_process() -> None:
+def test_memory_is_also_saved_in_single_process() -> None:
     check_allocations()
     for head in HEADS.values():
         original = small_model(head)
@@ -568,7 +568,7 @@ def test_fsdp2(owner: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.ranks(2, timeout=120)
-def test_weight_that_fsdp2_frees_before_the_loss_is_refused() -> None:
+def test_weight_that_fsdp2_frees_before_the_loss_is_rejected() -> None:
     model = small_model("bert", "ForMaskedLM", is_decoder=False, tie_word_embeddings=False)
     context_parallel(model, Exchange(Ring, RawDDPAdapter()), fused_loss=True)
     for module in (model.cls, model):

@@ -23,7 +23,7 @@ from collectives.parallel.huggingface.requirements import MODELING_FUNCTIONS, ha
 from collectives.testing import simulate
 from tests.support.context_jobs import (
     BATCHES,
-    refuses_gathers,
+    rejects_gathers,
 )
 from tests.support.language_models import (
     Batch,
@@ -37,7 +37,7 @@ from tests.support.sharded import gather_debug_mode
 
 @pytest.mark.sample("mamba2")
 @pytest.mark.parametrize("name", ["mamba2", "gpt_oss"])
-@refuses_gathers
+@rejects_gathers
 def test_autograd_grad_autocast_and_short_sequences(name: str) -> None:
     def with_autograd_grad(model: Any, batch: Batch) -> tuple[Tensor, Tensor]:
         grads = torch.autograd.grad(model(**batch).loss, list(model.parameters()))
@@ -54,7 +54,7 @@ def test_autograd_grad_autocast_and_short_sequences(name: str) -> None:
 
 
 @pytest.mark.slow
-@refuses_gathers
+@rejects_gathers
 def test_a_convolution_sends_only_its_halo() -> None:
     original = small_model("lfm2", layer_types=["conv", "conv"])
     assert sharding_error(original, BATCHES, 3) < 1e-5

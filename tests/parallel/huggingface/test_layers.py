@@ -28,7 +28,7 @@ from tests.support.context_jobs import (
     check,
     meshes,
     obstacles,
-    refuses_gathers,
+    rejects_gathers,
     run,
 )
 from tests.support.language_models import (
@@ -84,7 +84,7 @@ def test_outputs_from_inside_the_layers() -> None:
 
 @pytest.mark.sample("(1, 2)")
 @meshes
-@refuses_gathers
+@rejects_gathers
 def test_gradients_of_parameters_are_exact_with_autograd_grad(shape: tuple[int, int]) -> None:
     def job(model: Any, x: Tensor) -> tuple[Tensor, ...]:
         loss = model(input_ids=x, labels=x).loss + model(input_ids=x.flip(1), labels=x).loss
@@ -93,7 +93,7 @@ def test_gradients_of_parameters_are_exact_with_autograd_grad(shape: tuple[int, 
     check(small_model(), job, shape)
 
 
-@refuses_gathers
+@rejects_gathers
 def test_calls_can_be_backpropagated_separately() -> None:
     def job(model: Any, x: Tensor) -> tuple[Tensor, ...]:
         first, second = (model(input_ids=y, labels=y).loss for y in (x, x.flip(1)))
@@ -106,8 +106,10 @@ def test_calls_can_be_backpropagated_separately() -> None:
 @pytest.mark.slow
 @pytest.mark.ranks(2)
 @pytest.mark.parametrize("lora", [False, True])
-@refuses_gathers
-def test_stock_layers_are_local_and_leave_the_generator_alone_without_dropout(lora: bool) -> None:
+@rejects_gathers
+def test_builtin_layers_are_local_and_do_not_advance_the_generator_without_dropout(
+    lora: bool,
+) -> None:
     from peft import LoraConfig, get_peft_model
 
     model = small_model()
@@ -120,8 +122,8 @@ def test_stock_layers_are_local_and_leave_the_generator_alone_without_dropout(lo
     assert torch.get_rng_state().equal(state)
 
 
-@refuses_gathers
-def test_double_backward_is_refused() -> None:
+@rejects_gathers
+def test_double_backward_is_rejected() -> None:
     original = small_model()
 
     def program(adapter: Adapter) -> None:
@@ -135,7 +137,7 @@ def test_double_backward_is_refused() -> None:
 
 @pytest.mark.slow
 @pytest.mark.ranks(2, 3, 4, timeout=120)
-@refuses_gathers
+@rejects_gathers
 def test_dropout_with_ranks_that_were_seeded_differently(world_size: int) -> None:
     shape = (2, 2) if world_size == 4 else (1, world_size)
     exchange = Exchange(Mesh(shape, axes=("data", "context"), periodic=True), RawDDPAdapter())

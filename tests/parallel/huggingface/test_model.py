@@ -36,7 +36,7 @@ from tests.support.context_jobs import (
     check,
     meshes,
     obstacles,
-    refuses_gathers,
+    rejects_gathers,
     sharded_if_converted,
 )
 from tests.support.language_models import (
@@ -153,7 +153,7 @@ def test_other_arguments() -> None:
 
 
 @pytest.mark.parametrize("kind", ["plain", "padded", "packed"])
-def test_outputs_are_those_of_the_unconverted_model_at_every_position(kind: str) -> None:
+def test_outputs_match_the_unconverted_model_at_every_position(kind: str) -> None:
     original = small_model("mistral")
     batch: Any = make_batch(kind, batch_size=4) | {"output_hidden_states": True}
     if kind == "padded":
@@ -172,7 +172,7 @@ def test_outputs_are_those_of_the_unconverted_model_at_every_position(kind: str)
     simulate(3, program)
 
 
-def test_a_cache_is_whole_or_cannot_be_used() -> None:
+def test_a_cache_is_complete_or_cannot_be_used() -> None:
     original, tokens = small_model(use_cache=True).eval(), BATCHES[0]["input_ids"]
     expected = original(tokens).logits[:, 30:]
     name = "cache" if "cache" in original(tokens) else "past_key_values"
@@ -211,7 +211,7 @@ def test_generation_copies_and_saved_model(tmp_path: Path) -> None:
 
 
 @meshes
-@refuses_gathers
+@rejects_gathers
 def test_multiple_choice_and_the_loss_of_a_replica(shape: tuple[int, int]) -> None:
     def job(model: Any, x: Tensor) -> tuple[Tensor, ...]:
         output = model(input_ids=x, labels=x)
@@ -221,7 +221,7 @@ def test_multiple_choice_and_the_loss_of_a_replica(shape: tuple[int, int]) -> No
 
 
 @meshes
-@refuses_gathers
+@rejects_gathers
 def test_distillation(shape: tuple[int, int]) -> None:
     def job(models: Any, x: Tensor) -> tuple[Tensor, ...]:
         student, teacher = (m(input_ids=x[:, :13]).logits.log_softmax(-1) for m in models)
@@ -236,7 +236,7 @@ def test_distillation(shape: tuple[int, int]) -> None:
 
 
 @meshes
-@refuses_gathers
+@rejects_gathers
 def test_head_on_hidden_states(shape: tuple[int, int]) -> None:
     def job(model: Any, x: Tensor) -> tuple[Tensor, ...]:
         states = model(input_ids=x, labels=x, output_hidden_states=True).hidden_states
@@ -249,7 +249,7 @@ def test_head_on_hidden_states(shape: tuple[int, int]) -> None:
 
 
 @meshes
-@refuses_gathers
+@rejects_gathers
 def test_calling_the_backbone(shape: tuple[int, int]) -> None:
     def job(model: Any, x: Tensor) -> tuple[Tensor, ...]:
         hidden = sharded_if_converted(model, model.model(x, MASK).last_hidden_state)
@@ -259,7 +259,7 @@ def test_calling_the_backbone(shape: tuple[int, int]) -> None:
 
 
 @pytest.mark.parametrize("shape", [(1, 1), (1, 2), (1, 3), (1, 5), (2, 2)], ids=str)
-@refuses_gathers
+@rejects_gathers
 def test_dpo(shape: tuple[int, int]) -> None:
     def job(model: Any, x: Tensor) -> tuple[Tensor, ...]:
         logits = model(input_ids=x, attention_mask=MASK).logits
@@ -278,7 +278,7 @@ def test_dpo(shape: tuple[int, int]) -> None:
 @meshes
 @pytest.mark.parametrize("model_type", ["llama", "bert"])
 @pytest.mark.parametrize("head", ["", "ForSequenceClassification", "ForTokenClassification"])
-@refuses_gathers
+@rejects_gathers
 def test_heads_of_decoders_and_encoders(shape: tuple[int, int], model_type: str, head: str) -> None:
     def job(model: Any, x: Tensor) -> tuple[Tensor, ...]:
         inputs = {"input_ids": x.masked_fill(MASK == 0, 1), "attention_mask": MASK}
@@ -292,7 +292,7 @@ def test_heads_of_decoders_and_encoders(shape: tuple[int, int], model_type: str,
     check(small_model(model_type, head, **options).eval(), job, shape)
 
 
-@refuses_gathers
+@rejects_gathers
 def test_labels_of_encoders_and_weights_in_evaluation_are_compared() -> None:
     original, tokens = small_model("bert", "ForMaskedLM", is_decoder=False), TOKENS[0]
 
@@ -310,8 +310,8 @@ def test_labels_of_encoders_and_weights_in_evaluation_are_compared() -> None:
     simulate(2, program)
 
 
-@refuses_gathers
-def test_gradients_that_are_not_averaged_are_noticed_behind_a_replicated_head() -> None:
+@rejects_gathers
+def test_gradients_that_are_not_averaged_are_detected_behind_a_replicated_head() -> None:
     original = small_model("bert", "ForSequenceClassification", is_decoder=False).eval()
 
     def program(adapter: Adapter) -> None:
@@ -324,7 +324,7 @@ def test_gradients_that_are_not_averaged_are_noticed_behind_a_replicated_head() 
     simulate(2, program)
 
 
-@refuses_gathers
+@rejects_gathers
 def test_packed_documents_are_separated_only_without_a_cache_as_in_transformers() -> None:
     model, batch = small_model(use_cache=True), make_batch("packed")
     batches: list[Any] = [batch, batch | {"use_cache": False}]
@@ -333,7 +333,7 @@ def test_packed_documents_are_separated_only_without_a_cache_as_in_transformers(
 
 
 @pytest.mark.sample("(30, 11)-False")
-@refuses_gathers
+@rejects_gathers
 @pytest.mark.parametrize("use_cache", [False, True])
 @pytest.mark.parametrize("lengths", [(30, 11), (5, 0, 36)], ids=str)
 def test_a_batch_that_is_already_sharded(lengths: tuple[int, ...], use_cache: bool) -> None:
@@ -474,7 +474,7 @@ def test_a_copied_layer_can_be_put_into_the_model() -> None:
 
 @pytest.mark.sample("fused")
 @pytest.mark.parametrize("variant", ["plain", "fused"])
-def test_export_in_one_process(variant: str) -> None:
+def test_export_in_single_process(variant: str) -> None:
     original = small_model(use_cache=False)
     exchange = Exchange(Ring(4), RawDDPAdapter())
     model = context_parallel(deepcopy(original), exchange, fused_loss=variant == "fused")
@@ -506,11 +506,11 @@ def test_an_override_that_someone_has_wrapped_does_nothing_after_removal() -> No
 
 
 @pytest.mark.filterwarnings("ignore:`past_key_values` is deprecated")  # Older versions need it.
-def test_the_remedy_for_a_forward_that_continues_from_its_own_cache() -> None:
+def test_the_fix_for_a_forward_that_continues_from_its_own_cache() -> None:
     original = small_model(num_hidden_layers=1)
     tokens = TOKENS[0]
 
-    def in_two_parts(model: Any, input_ids: Tensor, labels: Tensor) -> Any:
+    def in_two_chunks(model: Any, input_ids: Tensor, labels: Tensor) -> Any:
         cache = model.model(input_ids[:, :6], use_cache=True).past_key_values
         hidden = model.model(input_ids[:, 6:], past_key_values=cache).last_hidden_state
         return functional.cross_entropy(model.lm_head(hidden).mT, labels[:, 6:])
@@ -518,11 +518,11 @@ def test_the_remedy_for_a_forward_that_continues_from_its_own_cache() -> None:
     def program(adapter: Adapter) -> Any:
         exchange = Exchange(Ring, adapter)
         model = deepcopy(original)
-        model.forward = partial(in_two_parts, model)
+        model.forward = partial(in_two_chunks, model)
         with pytest.raises(ArgumentError, match=r"embedding=model\.get_input_embeddings\(\)"):
             context_parallel(model, exchange)(tokens, labels=tokens)
         remove_parallelism(model)
         context_parallel(model, exchange, embedding=model.get_input_embeddings())
         return model(tokens, labels=tokens)
 
-    torch.testing.assert_close(simulate(2, program), [in_two_parts(original, tokens, tokens)] * 2)
+    torch.testing.assert_close(simulate(2, program), [in_two_chunks(original, tokens, tokens)] * 2)

@@ -50,7 +50,7 @@ def test_probe_finds_library_code_that_must_not_run_on_local_tensors(
     model = small_model().to(dtype)
     mlp = model.model.layers[1].mlp
     mlp.forward = partial(lambda self, x: function(type(self).forward(self, x)), mlp)
-    with patch("collectives.parallel.huggingface.layers.is_stock", return_value=True):
+    with patch("collectives.parallel.huggingface.layers.is_allowlisted", return_value=True):
         assert sharding_error(model, BATCHES[:1]) < (1e-5 if dtype == torch.float32 else 0.03)
 
 
@@ -120,7 +120,7 @@ def after_the_mlp(module: nn.Module) -> Callable[[Any], None]:
     return change
 
 
-def test_a_layer_that_treats_all_tokens_alike_passes() -> None:
+def test_a_layer_that_treats_all_tokens_identically_passes() -> None:
     layer, mlp = probed(after_the_mlp(Function(torch.tanh)))
     rows = {"hidden_states", "position_embeddings", "position_ids"}
     assert layer == TokenArguments(frozenset(rows), masks=frozenset({"attention_mask"}))

@@ -30,7 +30,7 @@ TRL = Library(
 )
 
 
-def assert_refused(model: Any, message: str) -> None:
+def assert_rejected(model: Any, message: str) -> None:
     """Check the error, and that the model is as it was."""
     before = [dict(vars(module)) for module in model.modules()]
     pattern = (
@@ -48,16 +48,16 @@ def test_the_installed_libraries_have_all_names(library: Library) -> None:
 
 
 @pytest.mark.parametrize("library", [TRANSFORMERS, TRL], ids=lambda x: x.name)
-def test_the_minimum_is_that_of_pyproject(library: Library) -> None:
+def test_the_minimum_matches_pyproject(library: Library) -> None:
     pyproject = (Path(__file__).parents[3] / "pyproject.toml").read_text()
     assert f'{library.name} = ["{library.name}>={library.minimum}' in pyproject
 
 
 @pytest.mark.parametrize("version", ["4.57.1", "5.3.0", "5.19.0.dev0"])
-def test_an_old_version_is_refused(version: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_old_version_is_rejected(version: str, monkeypatch: pytest.MonkeyPatch) -> None:
     model = small_model()
     monkeypatch.setattr(sys.modules["transformers"], "__version__", version)
-    assert_refused(model, "is older than 5.20")
+    assert_rejected(model, "is older than 5.20")
 
 
 @pytest.mark.parametrize(
@@ -67,24 +67,24 @@ def test_an_old_version_is_refused(version: str, monkeypatch: pytest.MonkeyPatch
         ("transformers.masking_utils", "bidirectional_mask_function"),
     ],
 )
-def test_a_missing_name_is_refused_and_the_remedy_works(
+def test_a_missing_name_is_rejected_and_the_fix_works(
     module: str, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     model = small_model()
     monkeypatch.delattr(import_module(module), name)
-    assert_refused(model, f"has no {module}.{name}")
+    assert_rejected(model, f"has no {module}.{name}")
     assert sharding_error(model, [make_batch("padded")], embedding=True) < 1e-5
 
 
-def test_a_renamed_parameter_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_renamed_parameter_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     model = small_model()
     monkeypatch.setattr("transformers.masking_utils.eager_mask", lambda **_: None)
-    assert_refused(model, "has no parameter dtype in transformers.masking_utils.eager_mask")
+    assert_rejected(model, "has no parameter dtype in transformers.masking_utils.eager_mask")
 
 
-def test_a_missing_attribute_of_the_configuration_is_refused(
+def test_a_missing_attribute_of_the_configuration_is_rejected(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     model = small_model()
     monkeypatch.delattr("transformers.PreTrainedConfig._attn_implementation")
-    assert_refused(model, "has no LlamaConfig._attn_implementation")
+    assert_rejected(model, "has no LlamaConfig._attn_implementation")

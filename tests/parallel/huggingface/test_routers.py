@@ -87,7 +87,7 @@ def test_memory_is_divided_with_the_auxiliary_loss(kind: str) -> None:
     assert max(simulate(4, program)) < 0.35 * saved_bytes(original, batch)
 
 
-def test_logits_of_an_unknown_shape_are_refused_and_the_remedy_works() -> None:
+def test_logits_of_an_unknown_shape_are_rejected_and_the_fix_works() -> None:
     original = small_model("mixtral")
 
     def program(adapter: Adapter) -> None:

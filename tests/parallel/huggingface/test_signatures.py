@@ -23,7 +23,7 @@ from tests.support.context_jobs import (
     BATCHES,
     MASK,
     obstacles,
-    refuses_gathers,
+    rejects_gathers,
 )
 from tests.support.language_models import (
     relative_error,
@@ -127,7 +127,7 @@ SIGNATURES = [
 ]
 
 
-@refuses_gathers
+@rejects_gathers
 @pytest.mark.parametrize("use_cache", [False, True])
 @pytest.mark.parametrize("level", ["", "model"], ids=["top", "backbone"])
 @pytest.mark.parametrize("signature", SIGNATURES)
@@ -145,7 +145,7 @@ def test_padding_and_documents_reach_the_model(signature: Any, level: str, use_c
     assert_exact(original, partial(job, None, POSITIONS))
 
 
-@refuses_gathers
+@rejects_gathers
 @pytest.mark.parametrize("signature", SIGNATURES)
 def test_a_subclass_of_the_top_model_keeps_its_layers_local(signature: Any) -> None:
     original = small_model(use_cache=True, num_hidden_layers=1)
@@ -161,7 +161,7 @@ def test_a_subclass_of_the_top_model_keeps_its_layers_local(signature: Any) -> N
     simulate(2, program)
 
 
-@refuses_gathers
+@rejects_gathers
 @pytest.mark.parametrize("use_cache", [False, True])
 @pytest.mark.parametrize("level", ["", "model"], ids=["top", "backbone"])
 @pytest.mark.parametrize("signature", [tokens_and_varargs, only_varargs])
@@ -193,7 +193,7 @@ def test_a_cache_by_position(signature: Any, level: str) -> None:
     torch.testing.assert_close(simulate(2, program), [job(original)] * 2)
 
 
-def test_a_missing_cache_is_refused_by_position() -> None:
+def test_a_missing_cache_is_rejected_by_position() -> None:
     original = small_model(use_cache=True).eval()
     subclass(original, only_varargs)
 
@@ -218,7 +218,7 @@ def layer_that_passes_by_position(base: Any) -> Any:
     return forward
 
 
-@refuses_gathers
+@rejects_gathers
 @pytest.mark.parametrize(
     "signature",
     [tokens_and_varargs, only_varargs, layer_with_positional_only, layer_that_passes_by_position],

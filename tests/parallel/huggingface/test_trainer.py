@@ -292,8 +292,8 @@ def convert(trainer: Any, mesh: Mesh | None = None, replicate: Any = "context") 
 
 
 def weights(model: Any) -> torch.Tensor:
-    whole = [p.full_tensor() if hasattr(p, "full_tensor") else p for p in model.parameters()]
-    return torch.cat([p.detach().cpu().flatten() for p in whole])
+    full = [p.full_tensor() if hasattr(p, "full_tensor") else p for p in model.parameters()]
+    return torch.cat([p.detach().cpu().flatten() for p in full])
 
 
 def run(trainer: Any, **arguments: Any) -> dict[str, Any]:
@@ -359,14 +359,14 @@ def ranks(*sizes: int, timeout: float = 120) -> pytest.MarkDecorator:
 @pytest.mark.sample("ranks=2-plain", "ranks=2-sft")
 @pytest.mark.parametrize("job", JOBS)
 @ranks(2)
-def test_equals_one_process(job: str, rank: int, world_size: int, tmp_path: Path) -> None:
+def test_equals_single_process(job: str, rank: int, world_size: int, tmp_path: Path) -> None:
     compare(JOBS[job], tmp_path, rank, world_size)
 
 
 @pytest.mark.matrix
 @pytest.mark.parametrize("job", JOBS | MORE_JOBS)
 @ranks(3, 4)
-def test_equals_one_process_per_replica(
+def test_equals_single_process_per_replica(
     job: str, rank: int, world_size: int, tmp_path: Path
 ) -> None:
     compare((JOBS | MORE_JOBS)[job], tmp_path, rank, world_size, mesh_for(world_size))
@@ -448,7 +448,7 @@ def test_evaluating_before_training(rank: int, tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @ranks(2)
-def test_a_model_that_is_not_wrapped_is_refused(rank: int, tmp_path: Path) -> None:
+def test_a_model_that_is_not_wrapped_is_rejected(rank: int, tmp_path: Path) -> None:
     with launch(tmp_path / "store", rank, 2):
         trainer = plain(tmp_path)
         convert(trainer)
@@ -752,7 +752,7 @@ def test_sentence_transformers(rank: int, world_size: int, tmp_path: Path) -> No
 @pytest.mark.matrix
 @pytest.mark.third_party
 @ranks(2)
-def test_a_loss_that_gathers_from_all_ranks_is_refused(rank: int, tmp_path: Path) -> None:
+def test_a_loss_that_gathers_from_all_ranks_is_rejected(rank: int, tmp_path: Path) -> None:
     with launch(tmp_path / "store", rank, 2):
         trainer = sentence_job(tmp_path, gather_across_devices=True)
         with pytest.raises(ArgumentError, match="pass gather_across_devices=False"):
@@ -955,12 +955,14 @@ def test_model_init_must_convert_the_model(rank: int, tmp_path: Path) -> None:
 def test_what_cannot_be_exact_raises(
     rank: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def refuse(trainer: Any, message: str) -> None:
+    def assert_rejected(trainer: Any, message: str) -> None:
         with pytest.raises(ArgumentError, match=rf"{message}.* \(rank {rank} of 2\)"):
             HFTrainerAdapter(trainer, replicate="ring")
 
     with launch(tmp_path / "store", rank, 2):
-        refuse(plain(tmp_path, train_sampling_strategy="batch_rebalance"), "batch_rebalance")
+        assert_rejected(
+            plain(tmp_path, train_sampling_strategy="batch_rebalance"), "batch_rebalance"
+        )
         grpo = trl.GRPOTrainer(
             small_model(),
             lambda completions, **_: [0.0] * len(completions),
@@ -968,7 +970,7 @@ def test_what_cannot_be_exact_raises(
             texts("SFT", 4, tmp_path),
             processing_class=tokenizer(),
         )
-        refuse(grpo, "GRPOTrainer generates")
+        assert_rejected(grpo, "GRPOTrainer generates")
 
         trainer = plain(tmp_path)
         state = trainer.accelerator.state
@@ -980,9 +982,9 @@ def test_what_cannot_be_exact_raises(
         ]:
             with monkeypatch.context() as patch:
                 patch.setattr(owner, name, value)
-                refuse(trainer, message)
+                assert_rejected(trainer, message)
         adapter = HFTrainerAdapter(trainer, replicate="context")
-        refuse(trainer, "already replicates")
+        assert_rejected(trainer, "already replicates")
         context_parallel(trainer.model, Exchange(Ring, adapter))
         with pytest.raises(TopologyError, match=r"HFTrainerAdapter: axis must be one of \('ring'"):
             trainer.train()
@@ -1042,7 +1044,7 @@ def test_a_forgotten_line_in_a_plain_loop_raises(rank: int, tmp_path: Path) -> N
 
 @pytest.mark.slow
 @ranks(1)
-def test_a_missing_name_is_refused_before_anything_is_changed(
+def test_a_missing_name_is_rejected_before_anything_is_changed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     reset_accelerate(0, 1)

@@ -178,8 +178,8 @@ def test_ulysses_hybrid_and_vision_language_models(runtime: str, name: str) -> N
             wrapped = fabric.setup(context_parallel(model, exchange, axis="context"))
         else:
             wrapped = context_parallel(model, Exchange(topology, RawDDPAdapter()), axis="context")
-            for part in (*model.get_decoder().layers, model):
-                fully_shard(part)
+            for submodule in (*model.get_decoder().layers, model):
+                fully_shard(submodule)
         wrapped(**batch).loss.backward()
         torch.optim.SGD(model.parameters(), lr=0.5).step()
     _, gradient = loss_and_gradient(original, batch)

@@ -11,7 +11,7 @@ from torch import Tensor
 
 from collectives.errors import ArgumentError
 from collectives.parallel.sharded import dispatch
-from collectives.parallel.sharded.dispatch import Kind, function_rule, operator_rule, require
+from collectives.parallel.sharded.dispatch import OpCategory, function_rule, operator_rule, require
 from tests.support.sharded import Function, gather_debug_mode, noise, on_mesh
 
 aten = torch.ops.aten
@@ -27,7 +27,7 @@ def temporary_rules(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     dispatch._rules_of_operator.cache_clear()
 
 
-def refusing(need: str, calls: list[str]) -> Function:
+def rejecting(need: str, calls: list[str]) -> Function:
     def rule(*_args: object, **_kwargs: object) -> None:
         calls.append(need)
         require(False, need)
@@ -40,7 +40,7 @@ def test_only_operators_and_functions_can_have_rules() -> None:
     for wrong in ("flip", torch.flip, None):
         with pytest.raises(TypeError, match="expected an operator"):
             operator_rule(wrong)(print)
-    for wrong in ("sum", None, Kind.VIEW):
+    for wrong in ("sum", None, OpCategory.VIEW):
         with pytest.raises(TypeError, match="expected a function"):
             function_rule(wrong)(print)
     with pytest.raises(TypeError, match="already has a rule"):
@@ -50,9 +50,9 @@ def test_only_operators_and_functions_can_have_rules() -> None:
 def test_levels_are_tried_from_the_function_down_to_the_kind() -> None:
     calls: list[str] = []
     on_mesh(lambda split: split().sin(), FIELD, (2,))  # New rules must replace cached ones.
-    operator_rule(aten.sin)(refusing("operator", calls))
-    operator_rule(aten.sin.default)(refusing("overload", calls))
-    function_rule(Tensor.sin)(refusing("function", calls))
+    operator_rule(aten.sin)(rejecting("operator", calls))
+    operator_rule(aten.sin.default)(rejecting("overload", calls))
+    function_rule(Tensor.sin)(rejecting("function", calls))
     with gather_debug_mode("error"):
         on_mesh(lambda split: split().sin(), FIELD, (2,))
     assert calls == ["function", "overload", "operator"] * 2
@@ -67,8 +67,8 @@ def test_a_gather_names_what_the_last_rule_needed() -> None:
             found.append(str(error.value))
         return found
 
-    function_rule(Tensor.tril, Tensor.triu)(refusing("luck", []))
-    operator_rule(aten.triu)(refusing("patience", []))
+    function_rule(Tensor.tril, Tensor.triu)(rejecting("luck", []))
+    operator_rule(aten.triu)(rejecting("patience", []))
     with gather_debug_mode("error"):
         method, function, both, without_rule = on_mesh(messages, FIELD, (2,))[0]
     assert "To stay sharded, tril needs luck." in method

@@ -33,7 +33,7 @@ def namespace(split: Callable[..., Tensor]) -> dict[str, Any]:
     return {"torch": torch, "noise": noise, "split": split, "full_tensor": full_tensor}
 
 
-def keep_whole(x: Tensor, _dims: dict[int, int], _zigzag: bool) -> Tensor:
+def keep_full(x: Tensor, _dims: dict[int, int], _zigzag: bool) -> Tensor:
     return x.clone()
 
 
@@ -44,7 +44,7 @@ class Writer:
         self.rng = random.Random(seed)
         self.mesh = self.rng.choice(MESHES)
         self.lines: list[str] = []
-        self.scope = namespace(keep_whole)
+        self.scope = namespace(keep_full)
         self.names: list[str] = []
         sizes = [1, 2, 3, 4, 4, 5, 6, 6, 7, 8, 12]
         shape = self.rng.choices(sizes, k=self.rng.randint(len(self.mesh), 4))
@@ -64,7 +64,7 @@ class Writer:
             for name in self.names:  # A write makes some views unusable, such as those of split.
                 self.scope[name].sin()
         except (RuntimeError, IndexError, ValueError):
-            self.scope = namespace(keep_whole)
+            self.scope = namespace(keep_full)
             exec("\n".join(self.lines), self.scope)
             return False
         self.lines.append(line)
@@ -268,7 +268,7 @@ def programs(seeds: range) -> Iterator[tuple[int, Writer, int, dict[str, list[An
         for attempt in range(100):
             writer, order = Writer(100 * seed + attempt), 1 + seed % 2
             try:
-                expected = run(writer, order, keep_whole)
+                expected = run(writer, order, keep_full)
             except RuntimeError:  # A write has changed a tensor that backward needs.
                 continue
             yield seed, writer, order, expected

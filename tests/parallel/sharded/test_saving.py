@@ -77,7 +77,7 @@ def test_outer_hook_may_change_the_strides() -> None:
 
 
 @pytest.mark.parametrize("modified", [0, 1], ids=["source", "weight"])
-def test_modified_tensors_are_noticed(modified: int) -> None:
+def test_modified_tensors_are_detected(modified: int) -> None:
     x = noise(2, 3).requires_grad_()
     weight = noise(3).requires_grad_()
     y = apply(lambda tile: tile * weight, x)

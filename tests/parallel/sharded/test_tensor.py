@@ -192,7 +192,7 @@ def local_losses_add_up(split: Function) -> Any:
 
 @pytest.mark.parametrize("name", JOBS)
 @pytest.mark.parametrize("shape", MESHES, ids=str)
-def test_results_are_those_of_one_process(name: str, shape: tuple[int, ...]) -> None:
+def test_results_match_single_process(name: str, shape: tuple[int, ...]) -> None:
     def program(split: Function) -> Any:
         return full_tensor(JOBS[name](split))
 
@@ -244,7 +244,7 @@ def differentiate_forward(y: Tensor) -> None:
         convolve(y, forward_ad.make_dual(KERNEL, KERNEL))
 
 
-REFUSED: dict[str, tuple[Function, str]] = {
+REJECTED: dict[str, tuple[Function, str]] = {
     "write to an array": (lambda y: y.numpy()[0].fill(0), "read-only"),
     "write through asarray": (lambda y: np.asarray(y).fill(0), "read-only"),
     "write to a saved tensor": (write_to_saved_tensor, "modified by an inplace operation"),
@@ -261,9 +261,9 @@ REFUSED: dict[str, tuple[Function, str]] = {
 }
 
 
-@pytest.mark.parametrize("name", REFUSED)
+@pytest.mark.parametrize("name", REJECTED)
 def test_what_cannot_be_exact_raises_on_every_rank(name: str) -> None:
-    function, message = REFUSED[name]
+    function, message = REJECTED[name]
 
     def program(split: Function) -> None:
         with pytest.raises((RuntimeError, ValueError), match=message):

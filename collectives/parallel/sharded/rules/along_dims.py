@@ -17,7 +17,7 @@ from ...torch_internals import Operator, PrivateAten
 from ..dispatch import NoRuleError, operator_rule, require
 from ..local import assemble, localize, replicate
 from ..tensor import contents_of, geometry_of, is_split, layout_of
-from .operands import WHOLE_ROWS, fits, negative_dim, negative_dims
+from .operands import FULL_ROWS, fits, negative_dim, negative_dims
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -88,7 +88,7 @@ def _first_split(args: Sequence[object]) -> Tensor:
     for argument in args:
         if isinstance(argument, Tensor) and is_split(argument):
             return argument
-    raise NoRuleError(WHOLE_ROWS)
+    raise NoRuleError(FULL_ROWS)
 
 
 def _working_dims(

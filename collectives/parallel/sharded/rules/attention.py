@@ -79,7 +79,7 @@ def _attention(
     require(have_same_dtype, "queries, keys and values of the same dtype")
 
     call = _Attention(query, key, value, attn_mask, dropout_p, is_causal, options)
-    if _ring_can_serve(call):
+    if _ring_supports(call):
         return _on_ring(call)
     return _with_all_keys(func, call)
 
@@ -167,9 +167,9 @@ def _is_plain_bias_per_head(mask: Tensor) -> bool:
 def _local_mask(mask: Tensor, layout: Layout) -> Tensor:
     """Return the part of a mask that applies to this rank's queries."""
     local = localize(mask, layout)
-    is_part = local.numel() < mask.numel()
+    is_partial = local.numel() < mask.numel()
     is_expanded = 0 in local.stride()
-    if is_part and not is_expanded and _is_plain_bias_per_head(mask):
+    if is_partial and not is_expanded and _is_plain_bias_per_head(mask):
         # Each layer computes such a bias anew. The fused kernels save their mask for backward,
         # and a view would keep the whole bias alive.
         return local.clone()
@@ -189,7 +189,7 @@ def _causal_mask(call: _Attention, token_layout: Layout) -> Tensor:
 # ---- on a ring -----------------------------------------------------------------------------------
 
 
-def _ring_can_serve(call: _Attention) -> bool:
+def _ring_supports(call: _Attention) -> bool:
     """Return whether ring attention supports the shapes, the mask and the options of a call."""
     query = call.query
     key = call.key
@@ -201,8 +201,8 @@ def _ring_can_serve(call: _Attention) -> bool:
     # The ring can share keys between heads, but cannot broadcast them in other ways.
     batch_end = _TOKENS
     if call.options.get("enable_gqa"):
-        has_whole_groups = query.size(_HEADS) % key.size(_HEADS) == 0
-        if has_whole_groups:
+        has_full_groups = query.size(_HEADS) % key.size(_HEADS) == 0
+        if has_full_groups:
             batch_end = _HEADS
     if query.shape[:batch_end] != key.shape[:batch_end]:
         return False

@@ -62,7 +62,7 @@ class PlainNormKernels:
     def combine(
         self, of_ranks: ChannelStatistics, counts: Tensor, running: RunningStatistics, eps: float
     ) -> ChannelStatistics:
-        """Return the statistics of the whole tensor, and update the running ones.
+        """Return the statistics of the full tensor, and update the running ones.
 
         Args:
             of_ranks: The statistics of all shards, of shape ``(ranks, C)``.
@@ -115,7 +115,7 @@ class PlainNormKernels:
         sums: Tensor,
         count: int,
     ) -> Tensor:
-        """Return the gradient of a shard, given the sums and the count of the whole tensor."""
+        """Return the gradient of a shard, given the sums and the count of the full tensor."""
         plain_mean, weighted_mean = (sums / count).unbind()
         centered = x - per_channel(statistics.mean, x)
         slope = weighted_mean * statistics.invstd.square()
@@ -229,8 +229,8 @@ def _run_two_shards(
     """Take all steps for the first of two uneven shards, and return the results by name."""
     eps = 0.25  # This is large enough to matter.
     first_height = 3
-    parts = x.tensor_split([first_height], dim=2)
-    shards = [part.contiguous(memory_format=memory_format) for part in parts]
+    chunks = x.tensor_split([first_height], dim=2)
+    shards = [chunk.contiguous(memory_format=memory_format) for chunk in chunks]
     shard = shards[0]
     shard_grad = grad[:, :, :first_height]
     shard_grad = shard_grad.contiguous(memory_format=memory_format)
@@ -238,9 +238,9 @@ def _run_two_shards(
     means = []
     invstds = []
     shard_counts = []
-    for part in shards:
-        mean, invstd = kernels.local_statistics(part, eps)
-        element_count = part[:, 0].numel()
+    for chunk in shards:
+        mean, invstd = kernels.local_statistics(chunk, eps)
+        element_count = chunk[:, 0].numel()
         means.append(mean)
         invstds.append(invstd)
         shard_counts.append(mean.new_full((), element_count))

@@ -1,4 +1,4 @@
-"""What happens to an operation without a rule: it runs on the gathered tensors, or raises."""
+"""Runs an operation without a rule on the gathered tensors, or raises an error."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from torch import Tensor
 from ... import torch_internals as internals
 from ..._core import pytree
 from ...torch_internals import Operator
-from ..dispatch import Function, Kind, function_rule, operator_rule, require
+from ..dispatch import Function, OpCategory, function_rule, operator_rule, require
 from ..gather_debug import report_gather
-from ..local import full_tensor, order_of, replicate, whole, wrap
+from ..local import full_tensor, gather_base_and_view, order_of, replicate, wrap
 from ..tensor import ShardedTensor, contents_of, is_split, unsupported, with_class_of
 from ..transfer import redistribute
 
@@ -26,7 +26,7 @@ aten = torch.ops.aten
 # ---- functions without a rule --------------------------------------------------------------------
 
 
-@function_rule(Kind.ANY)
+@function_rule(OpCategory.ANY)
 def _call(func: Function, /, *args: object, **kwargs: object) -> object:
     """Pass a function on to the operator rules, and keep the gradients of plain tensors plain."""
     # Most calls, such as x.shape, x.relu() and x + y, have only sharded tensors.
@@ -68,7 +68,7 @@ class _Gathered(NamedTuple):
 
     Attributes:
         original: The argument.
-        base: The whole tensor that the layout of ``original`` describes.
+        base: The full tensor that the layout of ``original`` describes.
         plain: The values of ``original``, as a view of ``base``.
     """
 
@@ -77,9 +77,9 @@ class _Gathered(NamedTuple):
     plain: Tensor
 
 
-@operator_rule(Kind.ANY)
+@operator_rule(OpCategory.ANY)
 def _run_gathered(func: Operator, /, *args: object, **kwargs: object) -> object:
-    """Run an operator on whole tensors, copy its writes back, and shard its results."""
+    """Run an operator on full tensors, copy its writes back, and shard its results."""
     leaves = pytree.tree_leaves((args, kwargs))
     # A tensor that is passed twice is gathered once, so that it still aliases itself.
     sharded = {}
@@ -87,7 +87,7 @@ def _run_gathered(func: Operator, /, *args: object, **kwargs: object) -> object:
         if isinstance(leaf, ShardedTensor):
             sharded[id(leaf)] = leaf
     first = next(iter(sharded.values()))
-    _refuse_if_memory_matters(func, first)
+    _reject_if_memory_matters(func, first)
     for x in sharded.values():
         contents = contents_of(x)
         report_gather(contents.local, contents.layout)
@@ -123,7 +123,7 @@ def _run_gathered(func: Operator, /, *args: object, **kwargs: object) -> object:
     return pytree.tree_map_only(Tensor, to_result, result)
 
 
-def _refuse_if_memory_matters(func: Operator, x: ShardedTensor) -> None:
+def _reject_if_memory_matters(func: Operator, x: ShardedTensor) -> None:
     """Raise for operators that depend on the memory of an argument without declaring it."""
     is_collective = "c10d" in func.namespace
     if is_collective or func is aten.is_set_to.default:
@@ -135,7 +135,7 @@ def _refuse_if_memory_matters(func: Operator, x: ShardedTensor) -> None:
 
 
 def _gather(x: ShardedTensor) -> _Gathered:
-    base, view = whole(x)
+    base, view = gather_base_and_view(x)
     # No graph is recorded here, but some kernels read requires_grad to decide what to return.
     plain = view.detach().requires_grad_(x.requires_grad)
     return _Gathered(original=x, base=base, plain=plain)
@@ -195,14 +195,14 @@ if hasattr(Tensor, "const_data_ptr"):  # Older versions of torch lack it.
 
 
 @function_rule(*_METHODS_THAT_EXPOSE_MEMORY)
-def _refuse_memory_access(func: Function, x: Tensor, /, *args: object, **kwargs: object) -> None:
+def _reject_memory_access(func: Function, x: Tensor, /, *args: object, **kwargs: object) -> None:
     name = _METHODS_THAT_EXPOSE_MEMORY[func]
     hint = "call collectives.parallel.full_tensor for the whole tensor, or to_local for the shard"
     raise unsupported(x, f"{name} needs a tensor that has memory of its own", hint)
 
 
 def _gathered_copy(x: Tensor) -> Tensor:
-    """Return the whole tensor. Unlike ``full_tensor``, this reports the gather."""
+    """Return the full tensor. Unlike ``full_tensor``, this reports the gather."""
     unsharded = contents_of(x).layout.unsharded()
     return replicate(x, unsharded)
 

@@ -104,21 +104,21 @@ def _one_item_per_dim(x: Tensor, index: object) -> dict[int, _Item]:
         >>> _one_item_per_dim(torch.empty(2, 3, 4), (1, ..., [0, 2]))
         {-3: 1, -2: slice(None, None, None), -1: tensor([0, 2])}
     """
-    parts = [index]
+    entries = [index]
     if isinstance(index, tuple):
-        parts = [_list_to_tensor(part) for part in index]
+        entries = [_list_to_tensor(entry) for entry in index]
 
     before: list[_Item] = []
     after: list[_Item] = []
     has_ellipsis = False
-    for part in parts:
-        if isinstance(part, EllipsisType):
+    for entry in entries:
+        if isinstance(entry, EllipsisType):
             require(not has_ellipsis, "an index with at most one ellipsis")
             has_ellipsis = True
         elif has_ellipsis:
-            after += _items_of(part)
+            after += _items_of(entry)
         else:
-            before += _items_of(part)
+            before += _items_of(entry)
 
     given_count = len(before) + len(after)
     missing_count = x.dim() - given_count
@@ -130,32 +130,32 @@ def _one_item_per_dim(x: Tensor, index: object) -> dict[int, _Item]:
     return dict(enumerate(items, start=-x.dim()))
 
 
-def _list_to_tensor(part: object) -> object:
+def _list_to_tensor(entry: object) -> object:
     """Convert a list of integers to an index tensor, and return anything else unchanged."""
-    if type(part) is not list:
-        return part
-    element_types = set(map(type, part))
+    if type(entry) is not list:
+        return entry
+    element_types = set(map(type, entry))
     if element_types == {int}:
-        return torch.tensor(part, device="cpu")
-    return part
+        return torch.tensor(entry, device="cpu")
+    return entry
 
 
-def _items_of(part: object) -> list[_Item]:
-    """Return one item for each dimension that a part of an index applies to."""
-    if isinstance(part, slice):
-        return [part]
+def _items_of(entry: object) -> list[_Item]:
+    """Return one item for each dimension that an index entry applies to."""
+    if isinstance(entry, slice):
+        return [entry]
     # The exact type excludes a bool, which would add a dimension.
-    if type(part) is int or isinstance(part, np.integer):
-        return [int(part)]
-    if not isinstance(part, Tensor):
+    if type(entry) is int or isinstance(entry, np.integer):
+        return [int(entry)]
+    if not isinstance(entry, Tensor):
         raise NoRuleError("an index of integers, slices and tensors, without None")
     # torch reads the value of a tensor without dimensions, and treats it like a Python scalar.
-    require(part.dim() > 0, "index tensors with at least one dimension")
-    if part.dtype == torch.bool:
-        return [part] * part.dim()
-    has_index_dtype = part.dtype in (torch.int32, torch.int64)
+    require(entry.dim() > 0, "index tensors with at least one dimension")
+    if entry.dtype == torch.bool:
+        return [entry] * entry.dim()
+    has_index_dtype = entry.dtype in (torch.int32, torch.int64)
     require(has_index_dtype, "indices of dtype bool, int32 or int64")
-    return [part]
+    return [entry]
 
 
 def _select_rows(x: Tensor, items: Mapping[int, _Item], integer_dims: list[int]) -> Tensor:
@@ -181,7 +181,7 @@ def _select_rows(x: Tensor, items: Mapping[int, _Item], integer_dims: list[int])
 
 
 def _with_sharded_gradient(rows: Tensor) -> Tensor:
-    """Keep the gradient of selected rows from being expanded to the size of the whole tensor."""
+    """Keep the gradient of selected rows from being expanded to the size of the full tensor."""
     if not rows.requires_grad or not is_split(rows):
         return rows
     layout = layout_of(rows)
@@ -306,20 +306,20 @@ def _select_by_integers(x: Tensor, indices: _Indices) -> Tensor:
     indexed_splits = layout.only(indices).splits
     if indexed_splits:
         available = math.prod(x.shape[dim] for dim in indices)
-        _require_small_part(selected=index_shape.numel(), available=available)
+        _require_small_selection(selected=index_shape.numel(), available=available)
 
     def select(local: Tensor, rows: _Indices) -> Tensor:
         all_dims = range(-x.dim(), 0)
         items = [rows.get(dim, _ALL) for dim in all_dims]
         return local[tuple(items)]
 
-    whole_indices = {}
+    full_indices = {}
     for dim, index in indices.items():
-        whole_index = replicate(index, layout)
-        whole_indices[dim] = whole_index.to(x.device, non_blocking=True)
+        full_index = replicate(index, layout)
+        full_indices[dim] = full_index.to(x.device, non_blocking=True)
     kept = _dims_after_indexing(x.dim(), indexed=indices, index_ndim=len(index_shape))
     result_layout = layout.moved(kept.new_dims)
-    return _look_up(x, whole_indices, select, result_layout, kept.trailing_count)
+    return _look_up(x, full_indices, select, result_layout, kept.trailing_count)
 
 
 class _KeptDims(NamedTuple):
@@ -379,7 +379,7 @@ def _gather(_: Function, x: Tensor, dim: int, index: Tensor) -> Tensor:
     require(spans_others, "an index that spans the other sharded dimensions")
     require(index.dim() == x.dim(), "an index with as many dimensions as its input")
     require(index.numel() > 0, "an index that is not empty")
-    _require_small_part(selected=index.shape[dim], available=x.shape[dim])
+    _require_small_selection(selected=index.shape[dim], available=x.shape[dim])
 
     def select(local: Tensor, rows: _Indices) -> Tensor:
         return local.gather(dim, rows[dim])
@@ -388,7 +388,7 @@ def _gather(_: Function, x: Tensor, dim: int, index: Tensor) -> Tensor:
     return _look_up(x, indices, select, result_layout=others, trailing_count=0)
 
 
-def _require_small_part(selected: int, available: int) -> None:
+def _require_small_selection(selected: int, available: int) -> None:
     """Pass the call on if it selects so much that it amounts to a gather, which is reported.
 
     Every rank gets all of the selected elements.

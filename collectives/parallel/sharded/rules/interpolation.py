@@ -54,12 +54,12 @@ def _interpolate(func: Function, x: Tensor, **options: Any) -> Tensor:
 
     tiles = {}
     for dim, split in output.splits.items():
-        own = split.group.position
+        own_position = split.group.position
         sources_by_rank = sources[dim].split(split.counts)
-        tiles[dim] = [_rows_around(part) for part in sources_by_rank]
+        tiles[dim] = [_rows_around(rank_sources) for rank_sources in sources_by_rank]
         # From here on, the sources are those of this rank, and count from the start of its tile.
-        own_tile = tiles[dim][own]
-        own_sources = sources_by_rank[own]
+        own_tile = tiles[dim][own_position]
+        own_sources = sources_by_rank[own_position]
         sources[dim] = own_sources - own_tile.start
 
     y = apply_to_tile(lambda tile: tile.to(wide_dtype), x, tiles)

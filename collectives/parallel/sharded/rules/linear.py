@@ -13,7 +13,7 @@ from ...torch_internals import Operator
 from ..dispatch import Function, function_rule, operator_rule, require
 from ..local import assemble, localize, replicate
 from ..tensor import is_split, layout_of
-from .operands import WHOLE_ROWS
+from .operands import FULL_ROWS
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -114,7 +114,7 @@ def _layout_of_product(a: Tensor, b: Tensor) -> Layout:
     if is_split(b):
         layout_from_b = layout_of(b).moved(_DIMS_OF_B)
         layouts.append(layout_from_b)
-    require(layouts, WHOLE_ROWS)
+    require(layouts, FULL_ROWS)
     if b.numel() > a.numel():
         layouts.reverse()
     preferred = layouts[0]
@@ -123,7 +123,7 @@ def _layout_of_product(a: Tensor, b: Tensor) -> Layout:
 
 
 def _localize_operand(x: Tensor, dims_in_product: Mapping[int, int], product: Layout) -> Tensor:
-    """Return the part of an operand that this rank's part of the product needs."""
+    """Return the slice of an operand that this rank's shard of the product needs."""
     dims_in_operand = {in_product: dim for dim, in_product in dims_in_product.items()}
     layout = product.moved(dims_in_operand)
     return localize(x, layout)

@@ -147,7 +147,7 @@ def _linear_cross_entropy(
     local_target = localize(target, target_layout)
     has_labels = not target.is_floating_point()
     is_chunked = options["options"] is not None
-    # The chunked sum saves a matrix product, but would round each rank's part in half precision.
+    # The chunked sum saves a matrix product, but would round each partial sum in half precision.
     is_half_precision = x.dtype.itemsize <= 2
     sums_locally = is_chunked and has_labels and reduction != "none" and not is_half_precision
     losses = func(

@@ -406,7 +406,7 @@ class _FusedBatchNorm(torch.autograd.Function):
     """Batch norm of a shard in training mode, with one collective per pass and mesh axis.
 
     The gradients of the weight and the bias follow from the sums that the input's needs, so they
-    are those of the whole tensor on every rank.
+    are those of the full tensor on every rank.
     """
 
     @staticmethod

@@ -17,7 +17,7 @@ T = TypeVar("T")
 # The ``dim`` argument of a reduction.
 Dims = int | Sequence[int] | None
 # What a rule needs if all of its sharded operands are deferred views.
-WHOLE_ROWS = "whole rows, but an earlier view or reshape has cut across the shards"
+FULL_ROWS = "whole rows, but an earlier view or reshape has cut across the shards"
 
 
 def common_layout(operands: Sequence[object], shape: Sequence[int]) -> Layout:
@@ -27,7 +27,7 @@ def common_layout(operands: Sequence[object], shape: Sequence[int]) -> Layout:
         if is_split(x):
             candidate = layout_of(x).matching(shape)
             candidates.append(candidate)
-    require(candidates, WHOLE_ROWS)
+    require(candidates, FULL_ROWS)
     layouts = [layout for layout in candidates if layout.splits]
     require(layouts, "a sharded operand that is not broadcast along its sharded dimension")
     result, *others = layouts

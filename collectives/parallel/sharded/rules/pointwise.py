@@ -11,7 +11,7 @@ from torch import Tensor
 from ... import torch_internals as internals
 from ..._core import forward_ad_active, transforms_active
 from ...torch_internals import Operator, PrivateAten
-from ..dispatch import Function, Kind, function_rule, operator_rule, require
+from ..dispatch import Function, OpCategory, function_rule, operator_rule, require
 from ..local import assemble, order_of, wrap
 from ..tensor import ShardedTensor, contents_of, geometry_of, layout_of
 from .operands import broadcast_shape, common_layout, localize_if_tensor
@@ -67,7 +67,7 @@ def _to_meta(func: Operator, x: Tensor, **options: object) -> Tensor:
 
 # The listed operators are elementwise, but lack the tag in some or all versions of torch.
 @operator_rule(
-    Kind.POINTWISE,
+    OpCategory.POINTWISE,
     PrivateAten.to_copy,
     PrivateAten.pin_memory,
     aten.copy_,

@@ -10,7 +10,7 @@ from ... import torch_internals as internals
 from ..._core import is_capturing
 from ...torch_internals import Operator
 from ..dispatch import Function, function_rule, operator_rule, require
-from ..generators import draw_local_seed
+from ..generators import sample_local_seed
 from ..layout import Layout
 from ..local import relayout, wrap
 from ..tensor import ShardedTensor, layout_of
@@ -26,20 +26,20 @@ def _dropout(_: Function, x: Tensor, p: float, *, training: bool, inplace: bool)
     require(training, "training=True")
     require(0 < p < 1, "a probability between 0 and 1")
 
-    keep = _draw_mask(x, layout, probability=1 - p)
+    keep = _sample_mask(x, layout, probability=1 - p)
     kept = x.mul_(keep) if inplace else x * keep
     return kept.div_(1 - p)
 
 
-def _draw_mask(x: Tensor, layout: Layout, probability: float) -> Tensor:
+def _sample_mask(x: Tensor, layout: Layout, probability: float) -> Tensor:
     """Return a sharded tensor like ``x``, whose elements are True with the given probability."""
     if x.is_cuda and is_capturing():
         # A seed from the host would give the same mask in every replay of a CUDA graph.
-        whole_mask = torch.empty(x.shape, dtype=torch.bool, device=x.device)
-        whole_mask.bernoulli_(probability)
-        return relayout(whole_mask, layout).clone()  # The copy lets the other rows be freed.
+        full_mask = torch.empty(x.shape, dtype=torch.bool, device=x.device)
+        full_mask.bernoulli_(probability)
+        return relayout(full_mask, layout).clone()  # The copy lets the other rows be freed.
     generator = torch.Generator(x.device)
-    generator.manual_seed(draw_local_seed(layout))
+    generator.manual_seed(sample_local_seed(layout))
     local_shape = layout.local_shape(x.shape)
     local_mask = torch.empty(local_shape, dtype=torch.bool, device=x.device)
     local_mask.bernoulli_(probability, generator=generator)

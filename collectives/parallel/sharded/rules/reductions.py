@@ -93,7 +93,7 @@ def sharded_sum(
 ) -> Tensor:
     """Compute ``x.sum``. Function rules call this, because their calls skip other such rules."""
     dims = negative_dims(x, dim)
-    total, dtype = _wide_sum(torch.sum, x, dims, keepdim, dtype)
+    total, dtype = _upcast_sum(torch.sum, x, dims, keepdim, dtype)
     return total.to(dtype)
 
 
@@ -102,12 +102,12 @@ def sharded_mean(
 ) -> Tensor:
     """Compute ``x.mean`` in the way of :func:`sharded_sum`."""
     dims = negative_dims(x, dim)
-    total, dtype = _wide_sum(torch.mean, x, dims, keepdim, dtype)
+    total, dtype = _upcast_sum(torch.mean, x, dims, keepdim, dtype)
     mean = total / _reduced_count(x, dims)
     return mean.to(dtype)
 
 
-def _wide_sum(
+def _upcast_sum(
     func: Function, x: Tensor, dims: list[int], keepdim: bool, dtype: torch.dtype | None
 ) -> tuple[Tensor, torch.dtype]:
     """Return a sum in at least float32, and the dtype to which ``func`` would round it."""
@@ -201,7 +201,7 @@ def _variance(
 # ---- reductions that can be applied to their own results -----------------------------------------
 
 
-def _reduce_twice(reduce: _Reduction, x: Tensor, dim: Dims, keepdim: bool) -> Tensor:
+def _reduce_in_two_stages(reduce: _Reduction, x: Tensor, dim: Dims, keepdim: bool) -> Tensor:
     """Apply an associative reduction to each shard, and then to the ranks' results.
 
     For the maximum of ``[3, 1 | 4 | ]`` on three ranks, the first step gives ``[3 | 4 | ]``. This
@@ -254,7 +254,7 @@ _EXTREMA: dict[OperatorPacket, _Reduction] = {
 @operator_rule(aten.amax, aten.amin)
 def _extremum(func: Operator, x: Tensor, dim: Dims = None, keepdim: bool = False) -> Tensor:
     reduce = _EXTREMA[func.overloadpacket]
-    return _reduce_twice(reduce, x, dim or None, keepdim)
+    return _reduce_in_two_stages(reduce, x, dim or None, keepdim)
 
 
 @operator_rule(aten.max, aten.min)
@@ -262,21 +262,21 @@ def _overall_extremum(func: Operator, x: Tensor, *args: object) -> Tensor:
     """Reduce all elements. Along one sharded dimension, ``indexing`` has a function rule."""
     require(not args, "a dim that is not sharded")
     reduce = _EXTREMA[func.overloadpacket]
-    return _reduce_twice(reduce, x, dim=None, keepdim=False)
+    return _reduce_in_two_stages(reduce, x, dim=None, keepdim=False)
 
 
 @operator_rule(aten.any, aten.all)
 def _any_or_all(func: Operator, x: Tensor, dim: Dims = None, keepdim: bool = False) -> Tensor:
     # Unlike in other reductions, an empty list of dimensions reduces nothing here.
     if func.overloadpacket is aten.any:
-        return _reduce_twice(torch.any, x, dim, keepdim)
-    return _reduce_twice(torch.all, x, dim, keepdim)
+        return _reduce_in_two_stages(torch.any, x, dim, keepdim)
+    return _reduce_in_two_stages(torch.all, x, dim, keepdim)
 
 
 @operator_rule(aten.logsumexp)
 def _logsumexp(_: Operator, x: Tensor, dim: Dims, keepdim: bool = False) -> Tensor:
     require(x.is_floating_point(), "a real floating-point tensor")
-    result = _reduce_twice(torch.logsumexp, upcast(x), dim, keepdim)
+    result = _reduce_in_two_stages(torch.logsumexp, upcast(x), dim, keepdim)
     return result.to(x.dtype)
 
 
@@ -298,7 +298,7 @@ def _vector_norm(
         return result
 
     x = x.to(dtype or x.dtype)
-    result = _reduce_twice(norm, upcast(x), dim or None, keepdim)
+    result = _reduce_in_two_stages(norm, upcast(x), dim or None, keepdim)
     return result.to(x.dtype.to_real())
 
 

@@ -45,7 +45,7 @@ def _new(func: Operator, x: Tensor, shape: list[int], *args: Any, **kwargs: Any)
 
     local_shape = layout.local_shape(shape)
     if func is aten.new_empty_strided.default:
-        # The strides are those of the whole tensor. A shard can only follow their order.
+        # The strides are those of the full tensor. A shard can only follow their order.
         (strides,) = args
         meta = torch.empty_strided(shape, strides, device="meta")
         order = order_of(meta)
@@ -74,31 +74,31 @@ def _cat(func: Operator, tensors: list[Tensor], dim: int = 0) -> Tensor:
     require(have_equal_sizes, "equal sizes in the other dimensions")
 
     if dim in layout.splits:
-        parts, layout = _parts_along_sharded_dim(tensors, dim, layout)
+        chunks, layout = _chunks_along_sharded_dim(tensors, dim, layout)
     else:
-        parts = [localize(x, layout) for x in tensors]
+        chunks = [localize(x, layout) for x in tensors]
 
     like = None
     if all(map(is_channels_last, tensors)):
         like = first
-    local = func([*parts, *ignored], dim)
+    local = func([*chunks, *ignored], dim)
     return assemble(local, layout, like)
 
 
-def _parts_along_sharded_dim(
+def _chunks_along_sharded_dim(
     tensors: list[Tensor], dim: int, layout: Layout
 ) -> tuple[list[Tensor], Layout]:
     """Return this rank's rows of each tensor, and the layout of their concatenation."""
     group = layout.splits[dim].group
     splits = []
-    parts = []
+    chunks = []
     for x in tensors:
         split = _split_within(group, x, dim)
-        part_layout = layout.replaced({dim: split})
+        chunk_layout = layout.replaced({dim: split})
         splits.append(split)
-        parts.append(localize(x, part_layout))
+        chunks.append(localize(x, chunk_layout))
     result_split = concatenate(splits)
-    return parts, layout.replaced({dim: result_split})
+    return chunks, layout.replaced({dim: result_split})
 
 
 def _is_ignored_by_cat(x: Tensor) -> bool:

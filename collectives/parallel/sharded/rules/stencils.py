@@ -287,7 +287,7 @@ def _pad(func: Function, x: Tensor, pad: Sequence[int], **options: object) -> Te
     widths = [*pad, *no_widths]
     paddings = {}
     for dim in layout.splits:
-        before, after = widths[_pair_of(dim)]
+        before, after = widths[_pad_index_of(dim)]
         paddings[dim] = Padding(before, after)
     if options["mode"] != "circular":
         pad_tile = partial(func, pad=pad, **options)
@@ -300,7 +300,7 @@ def _pad(func: Function, x: Tensor, pad: Sequence[int], **options: object) -> Te
         require(min(padding) >= 0, "circular padding that is not negative")
         require(max(padding) <= size, "circular padding that wraps around at most once")
         output_sizes[dim] = padding.output_size(size)
-        widths[_pair_of(dim)] = [0, 0]
+        widths[_pad_index_of(dim)] = [0, 0]
     output = output_layout(layout, output_sizes)
     tiles = {}
     for dim, padding in paddings.items():
@@ -312,7 +312,7 @@ def _pad(func: Function, x: Tensor, pad: Sequence[int], **options: object) -> Te
     return assemble(padded, output)
 
 
-def _pair_of(dim: int) -> slice:
+def _pad_index_of(dim: int) -> slice:
     """Return where ``pad``, which starts at the last dimension, has the two widths of ``dim``."""
     start = 2 * (-1 - dim)
     return slice(start, start + 2)

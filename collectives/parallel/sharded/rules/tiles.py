@@ -100,7 +100,7 @@ def slide(
 # Stencils are tuples, so those of different classes can be equal.
 @lru_cache(maxsize=1024, typed=True)
 def _plan_tiling(stencil: Stencil, dim: int, group: Group, size: int) -> _Tiling:
-    """Divide the output evenly, and find the input rows that each rank needs for its part.
+    """Divide the output evenly, and find the input rows that each rank needs for its shard.
 
     In the example of ``Window``, the second of two ranks has the output rows 3 to 5. Its tile gives
     the output from row 2 on, so it keeps the rows 1 to 3 of that.

@@ -16,7 +16,7 @@ from torch import Tensor
 
 from ... import torch_internals as internals
 from ...torch_internals import Operator, OperatorPacket, PrivateAten
-from ..dispatch import Function, Kind, NoRuleError, function_rule, operator_rule, require
+from ..dispatch import Function, NoRuleError, OpCategory, function_rule, operator_rule, require
 from ..layout import Layout, Split
 from ..local import wrap
 from ..tensor import (
@@ -60,7 +60,7 @@ class _ViewCall(NamedTuple):
         return Contents(local, layout, has_gaps=contents.has_gaps)
 
 
-@operator_rule(Kind.VIEW, PrivateAten.unsafe_view)
+@operator_rule(OpCategory.VIEW, PrivateAten.unsafe_view)
 def _view(func: Operator, x: Tensor, *args: Any, **kwargs: object) -> Tensor:
     args = tuple(map(_hashable, args))
     geometry = _view_geometry(func, geometry_of(x), *args, **kwargs)
@@ -292,17 +292,17 @@ def _local_view(call: _ViewCall) -> Contents:
 
 @operator_rule(aten.split, aten.split_with_sizes, aten.unsafe_split, aten.unsafe_split_with_sizes)
 def _split(func: Operator, x: Tensor, sizes: int | list[int], dim: int = 0) -> list[Tensor]:
-    # Splitting a meta tensor validates the arguments, and gives the size of each part.
+    # Splitting a meta tensor validates the arguments, and gives the size of each chunk.
     meta = geometry_of(x).meta()
-    meta_parts = func(meta, sizes, dim)
-    parts = []
+    meta_chunks = func(meta, sizes, dim)
+    chunks = []
     start = 0
-    for meta_part in meta_parts:
-        stop = start + meta_part.shape[dim]
-        part = _view(aten.slice.Tensor, x, dim, start, stop)
-        parts.append(part)
+    for meta_chunk in meta_chunks:
+        stop = start + meta_chunk.shape[dim]
+        chunk = _view(aten.slice.Tensor, x, dim, start, stop)
+        chunks.append(chunk)
         start = stop
-    return parts
+    return chunks
 
 
 @operator_rule(aten.unbind)
@@ -326,7 +326,7 @@ _OUT_OF_PLACE: dict[Operator, Operator] = {
 _SET_DATA: Function = cast("Any", Tensor.data).__set__
 
 
-@operator_rule(Kind.INPLACE_VIEW)
+@operator_rule(OpCategory.INPLACE_VIEW)
 def _view_in_place(func: Operator, x: Tensor, *args: object, **kwargs: object) -> Tensor:
     if func.overloadpacket is aten.set_:
         arguments = (x, *args)
@@ -368,7 +368,7 @@ def _slice_backward(_: Operator, grad: Tensor, shape: list[int], dim: int, *boun
     dim = all_dims[dim]
     layout = layout_of(grad)
     if dim in layout.splits:
-        split = _before_slicing(layout.splits[dim], size=shape[dim])
+        split = _split_before_slicing(layout.splits[dim], size=shape[dim])
         layout = layout.replaced({dim: split})
     result = _zeros(grad, shape, layout)
     selected = _view(aten.slice.Tensor, result, dim, *bounds)
@@ -376,7 +376,7 @@ def _slice_backward(_: Operator, grad: Tensor, shape: list[int], dim: int, *boun
     return result
 
 
-def _before_slicing(split: Split, size: int) -> Split:
+def _split_before_slicing(split: Split, size: int) -> Split:
     """Return the split of ``size`` rows that ``split`` is a slice of, or else an even one."""
     if split.size == size:
         return split

@@ -1,7 +1,7 @@
 """The index arithmetic of convolution, pooling and padding along one dimension.
 
 A rank computes its output rows by applying the unchanged operation to a *tile* of the input. The
-operation pads the tile as if it were the whole tensor. That is correct at the boundary of the
+operation pads the tile as if it were the full tensor. That is correct at the boundary of the
 tensor, and elsewhere it affects only rows that the rank then crops. Cropping is a copy in
 both passes, so a convolution instead gets its padding as a part of the tile.
 """
@@ -43,7 +43,7 @@ class Window(NamedTuple):
 
     Example:
         Output rows 3 to 5 read input rows 5 to 11. The tile starts at row 4, a multiple of the
-        stride, so that its windows are those of the whole tensor. Its first output is row 2, which
+        stride, so that its windows are those of the full tensor. Its first output is row 2, which
         has read padding in place of input row 3, and is cropped.
 
         >>> window = Window(extent=3, stride=2, before=1, after=1)
@@ -189,7 +189,7 @@ class Padding(NamedTuple):
 
     Example:
         Output rows 6 to 11 are input rows 4 to 9. Padding that tile gives the output from row 4
-        on, whose first two rows are padding that the whole tensor does not have there.
+        on, whose first two rows are padding that the full tensor does not have there.
 
         >>> padding = Padding(before=2, after=0)
         >>> padding.tile(range(6, 12), size=10)

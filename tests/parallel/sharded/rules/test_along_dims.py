@@ -47,7 +47,7 @@ def test_operations_that_stay_sharded(name: str, placement: Placement) -> None:
     check_stays_sharded(SHARDED[name], placement)
 
 
-def test_an_fft_has_the_strides_of_one_process() -> None:
+def test_an_fft_has_the_strides_of_single_process() -> None:
     strides = on_mesh(lambda split: torch.fft.rfft(split(), dim=1).stride(), FIELD, (2,))
     assert strides == [torch.fft.rfft(FIELD, dim=1).stride()] * 2
 

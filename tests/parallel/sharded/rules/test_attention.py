@@ -30,7 +30,7 @@ PADDING = torch.tensor([[0] * 8 + [1] * 5, [1] * 2 + [0] * 11, [0] * 13]).bool()
 
 
 @pytest.fixture(autouse=True)
-def refuse_gathers() -> Iterator[None]:
+def reject_gathers() -> Iterator[None]:
     set_gather_debug_mode("error", min_bytes=1)
     yield
     set_gather_debug_mode("warn")

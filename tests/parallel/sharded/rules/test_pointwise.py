@@ -51,7 +51,7 @@ def test_operations_that_gather(name: str, mesh: tuple[int, ...]) -> None:
     check_gathers(function, mesh, need)
 
 
-def test_result_has_the_memory_format_of_one_process() -> None:
+def test_result_has_the_memory_format_of_single_process() -> None:
     def strides(split: Function) -> list[tuple[int, ...]]:
         x = split().contiguous(memory_format=torch.channels_last)
         results = [x, CHANNELS[:, None, None] * x, FIELD + x, x.contiguous()]

@@ -27,7 +27,7 @@ def test_ranks_that_hold_the_same_rows_share_a_dropout_mask() -> None:
 
 
 @pytest.mark.ranks(2)
-def test_random_tensors_are_those_of_one_process() -> None:
+def test_random_tensors_match_single_process() -> None:
     x = shard(FIELD, Exchange(Ring, RawDDPAdapter()), {2: 0})
     torch.manual_seed(0)
     expected = [torch.randn_like(FIELD), FIELD.clone().uniform_()]

@@ -59,7 +59,7 @@ def test_two_sharded_dimensions_merge_and_separate_again() -> None:
     assert reshape_splits(merged, (2, 35), (2, 5, 7)) == splits
 
 
-def test_a_single_row_or_one_with_gaps_moves_only_as_a_whole() -> None:
+def test_a_single_row_or_one_with_gaps_moves_only_in_full() -> None:
     row = Split.even(PAIR, 1)
     assert reshape_splits({-2: row}, (1, 6), (1, 2, 3)) == {-3: row}
     with pytest.raises(NoRuleError, match="more than one row"):

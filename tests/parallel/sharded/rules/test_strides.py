@@ -74,7 +74,7 @@ def test_as_strided_of_a_view(name: str, shape: tuple[int, ...]) -> None:
 
 
 @pytest.mark.parametrize("offset", [0, 380])
-def test_memory_outside_of_a_slice_is_refused(offset: int) -> None:
+def test_memory_outside_of_a_slice_is_rejected(offset: int) -> None:
     with pytest.raises(CollectivesError, match="call as_strided on the tensor that the view was"):
         run(lambda x: (x * 2)[:, 1:3].as_strided((4,), (1,), offset), FIELD, (2,))
     check(lambda x: (x * 2).as_strided((4,), (1,), offset), FIELD, (2,))
