@@ -290,7 +290,7 @@ def many_tensors_job() -> Job:
 
     def baseline() -> object:
         torch.cat(to_right + to_left, out=outgoing)
-        wait_for(direct.start_trade(outgoing, incoming))
+        wait_for(direct.start_swap(outgoing, incoming))
         return received[:count], received[count:]
 
     def ours(exchange: Exchange) -> object:
@@ -307,7 +307,7 @@ def ring_pass_job() -> Job:
     weight = filled(1024, 64)
 
     def baseline() -> object:
-        works = direct.start_trade(block, received)
+        works = direct.start_swap(block, received)
         own_product = block @ weight
         wait_for(works)
         return [own_product, received @ weight]

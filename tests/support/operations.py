@@ -153,7 +153,8 @@ OPERATIONS: dict[str, Operation] = {
         lambda e, x: e.all_reduce(x), lambda xs, r: torch.stack(xs).sum(0), exact=False
     ),
     "all_to_all": Operation(
-        lambda e, x: e.all_to_all(x), lambda xs, r: torch.cat([local_chunk(x, r, len(xs)) for x in xs]),
+        lambda e, x: e.all_to_all(x),
+        lambda xs, r: torch.cat([local_chunk(x, r, len(xs)) for x in xs]),
     ),
     "all_reduce, min": Operation(
         lambda e, x: e.all_reduce(x, "min"), lambda xs, r: torch.stack(xs).amin(0)
