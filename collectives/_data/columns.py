@@ -19,7 +19,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from .._engine.arguments import checked
+from .._engine.arguments import validate_tensor
 from .._operations.pytrees.discovery import CustomContainerError, encode_structure
 from .._operations.pytrees.flatten import (
     Container,
@@ -286,7 +286,7 @@ def _checked_tensors(leaf: Any, name: str, exchange: Exchange) -> list[Tensor]:
     if any(is_instance(x, "ShardedTensor") for x in tensors):
         hint = "call collectives.parallel.full_tensor on the output before you append it"
         raise SampleError(f"{name} has a ShardedTensor", hint)
-    return [checked(exchange._endpoint.communicator, NAME, x) for x in tensors]
+    return [validate_tensor(exchange._endpoint.communicator, NAME, x) for x in tensors]
 
 
 def _is_string_array(leaf: Any) -> bool:

@@ -95,7 +95,7 @@ def distributed_sampler(
             " exchange.topology.coords(exchange.rank)",
         )
     replicas = find_replicas(exchange, replicate, "distributed_sampler")
-    exchange._endpoint.note_read(find_call_site())
+    exchange._endpoint.record_early_read(find_call_site())
     return ReplicatedSampler(
         dataset,  # type: ignore[arg-type]
         num_replicas=len(replicas.ranks),

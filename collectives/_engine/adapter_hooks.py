@@ -1,4 +1,4 @@
-"""What the engine and the operations see of an adapter, whose class is in a higher layer."""
+"""Declares the adapter methods that the engine calls, since adapters are in a higher layer."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ if TYPE_CHECKING:
     from .._runtime.context import Context
 
 
-class Runtime(Protocol):
+class AdapterHooks(Protocol):
     """The hooks of :class:`~collectives.Adapter` that an exchange calls."""
 
     def context(self) -> Context:
@@ -26,4 +26,4 @@ class Runtime(Protocol):
         """Return the position of the training loop."""
 
     def ddp(self) -> Module | None:
-        """Return the DDP wrapper that the runtime has created."""
+        """Return the DDP wrapper that the framework created."""

@@ -58,18 +58,18 @@ def have_storage(tensors: Sequence[Tensor]) -> bool:
     return True
 
 
-def checked(communicator: Communicator, operation: str, x: Tensor) -> Tensor:
+def validate_tensor(communicator: Communicator, operation: str, x: Tensor) -> Tensor:
     """Validate a tensor for sending, and return it as a plain ``Tensor``.
 
     Raises:
         ArgumentError: If ``x`` is not a dense tensor with data on a supported device.
     """
-    if communicator.is_alone:  # Without a group, any tensor can be copied.
+    if communicator.is_single_process:  # Without a group, any tensor can be copied.
         return x
     is_plain = are_plain([x])
-    refusal = None if is_plain else _find_refusal(x)
-    if refusal is not None:
-        raise rank_error(communicator, operation, *refusal)
+    reason = None if is_plain else _find_rejection_reason(x)
+    if reason is not None:
+        raise rank_error(communicator, operation, *reason)
     check_device_and_dtype(communicator, operation, x.device, x.dtype)
     if is_plain:
         return x
@@ -84,7 +84,7 @@ def checked(communicator: Communicator, operation: str, x: Tensor) -> Tensor:
     return x.as_subclass(Tensor)
 
 
-def _find_refusal(x: Tensor) -> tuple[str, str] | None:
+def _find_rejection_reason(x: Tensor) -> tuple[str, str] | None:
     """Return why a tensor cannot be sent and what to do instead, or ``None`` if it can be."""
     is_subclass = type(x) not in _PLAIN_CLASSES
     if is_subclass and hasattr(x, "fake_mode"):
@@ -104,10 +104,10 @@ def check_device_and_dtype(
     communicator: Communicator, operation: str, device: torch.device, dtype: torch.dtype
 ) -> None:
     """Raise an ArgumentError unless the group can send the tensors of a device and dtype."""
-    own = communicator.device
-    if device != own and device.type != "cpu":
-        problem = f"expected a tensor on {own}, got one on {device}"
-        raise rank_error(communicator, operation, problem, f"move it: x.to('{own}')")
+    group_device = communicator.device
+    if device != group_device and device.type != "cpu":
+        problem = f"expected a tensor on {group_device}, got one on {device}"
+        raise rank_error(communicator, operation, problem, f"move it: x.to('{group_device}')")
     if dtype in _QUANTIZED:
         problem = "a quantized tensor loses its scale"
         raise rank_error(communicator, operation, problem, "exchange x.int_repr() and the scale")
@@ -129,7 +129,7 @@ def common_device(
     return first
 
 
-def needs_real_peers(where: Ranked, operation: str, obstacle: str) -> Exception:
+def real_peers_error(where: Ranked, operation: str, obstacle: str) -> Exception:
     """Return the error for a call that a dry run cannot make."""
     return rank_error(
         where,
@@ -158,7 +158,7 @@ def check_plan(where: Ranked, plan: Plan, num_inputs: int, num_templates: int) -
             raise rank_error(where, plan.operation, problem, "use a rank of the Exchange, or None")
 
 
-def check_copies(
+def check_local_copies(
     where: Ranked,
     plan: Plan,
     copies: Sequence[tuple[int, int]],
@@ -210,7 +210,7 @@ def check_fill(where: Ranked, plan: Plan, specs: Sequence[Spec], fill: object) -
     if fill == 0:
         return
     for dtype in {spec.dtype for spec in specs}:
-        if not _can_hold(dtype, fill):
+        if not _can_represent(dtype, fill):
             raise rank_error(
                 where,
                 plan.operation,
@@ -220,14 +220,14 @@ def check_fill(where: Ranked, plan: Plan, specs: Sequence[Spec], fill: object) -
 
 
 @lru_cache(typed=True)
-def _can_hold(dtype: torch.dtype, number: complex) -> bool:
+def _can_represent(dtype: torch.dtype, number: complex) -> bool:
     try:
         with disable_dispatch_modes():  # FakeTensorMode would leave a wrong answer in the cache.
             # torch has other checks for an overflow if a tensor has several elements.
             torch.full((2,), number, dtype=dtype, device="cpu")
-            held = torch.full((), number, dtype=dtype, device="cpu").item()
+            stored = torch.full((), number, dtype=dtype, device="cpu").item()
     except (RuntimeError, TypeError, OverflowError):
         return False
     if not differentiable(dtype):
-        return held == number
-    return cmath.isinf(held) == cmath.isinf(number) and cmath.isnan(held) == cmath.isnan(number)
+        return stored == number
+    return cmath.isinf(stored) == cmath.isinf(number) and cmath.isnan(stored) == cmath.isnan(number)

@@ -1,4 +1,4 @@
-"""An exchange that returns to its caller once the payload has been posted.
+"""Runs an exchange asynchronously, returning to the caller once the payload is posted.
 
 For CPU tensors, the messages are posted at once, and the peers' envelopes are left to the wait or
 to the next exchange. So at most one exchange is unverified, and nobody has seen its results.
@@ -14,7 +14,7 @@ import torch
 from .._network.transports.device import current_stream, take_over_from
 from .._utils.capture import is_capturing
 from .._utils.reporting import rank_error
-from .request import Request, exclusively
+from .request import Request, exchange_scope
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -35,7 +35,7 @@ def start(
 ) -> AsyncRequest:
     """Like ``request.run``, but leave the last stage to :meth:`AsyncRequest.wait`."""
     call.communicator.claim_for_this_thread()
-    with exclusively(call, "post"):
+    with exchange_scope(call, "post"):
         request = AsyncRequest(call, tensors, fill, bits, forward)
         request.resume(request.post)
         request.track()
@@ -65,7 +65,7 @@ class AsyncRequest(Request):
     def resume(self, stage: Callable[[], None]) -> None:
         """Run a stage. The time since the previous stage does not count toward the timeout."""
         progress = self._call.communicator.progress
-        self.handshake.discount(time.monotonic() - self._paused_at)
+        self.handshake.extend_deadline(time.monotonic() - self._paused_at)
         try:
             progress.busy_with = self.handshake.label
             stage()
@@ -79,7 +79,7 @@ class AsyncRequest(Request):
     def post(self) -> None:
         """Post the messages, if possible without waiting for the envelopes of the peers."""
         super().post()
-        if self.handshake.due:
+        if self.handshake.pending:
             communicator = self._call.communicator
             # Tell the watchdog that no payload of this rank is still waiting for an envelope.
             communicator.progress.last_matched.update(self.handshake.label.sequence_numbers)
@@ -99,7 +99,7 @@ class AsyncRequest(Request):
             self._call.communicator.in_flight.add(self)
 
     def wait(self) -> list[Tensor]:
-        """Return one tensor per receive of the plan, or ``None`` for an absent gradient.
+        """Return one tensor per receive of the plan, or ``None`` if its gradient is ``None``.
 
         Raises:
             ArgumentError: A CUDA graph is being captured that does not contain the start.
@@ -124,10 +124,10 @@ class AsyncRequest(Request):
     def complete(self) -> None:
         """Finish the exchange, in any mode and on any stream. A second call does no harm."""
         communicator = self._call.communicator
-        with exclusively(self._call, "wait"):
+        with exchange_scope(self._call, "wait"):
             communicator.check_not_busy()
             communicator.in_flight.discard(self)
-            if self.handshake.due or self._has_failed:
+            if self.handshake.pending or self._has_failed:
                 communicator.verify_latest()  # Only the latest exchange can be unverified.
             buffers = [x.tensor for x in self._payloads.messages] if self._payloads else []
             take_over_from(self._stream, [*self.results, *self._inputs, *buffers])

@@ -1,4 +1,4 @@
-"""What the operations see of an Exchange: its ranks, its topology and its endpoint."""
+"""Defines the base class of Exchange, which gives operations its ranks, topology and endpoint."""
 
 from __future__ import annotations
 
@@ -55,8 +55,8 @@ class ExchangeBase(Generic[TopologyT_co]):
         if get_worker_info() is not None:  # A DataLoader worker cannot bind.
             return self._endpoint.find_ranks()
         communicator = self._endpoint.communicator
-        if communicator.is_alone:
+        if communicator.is_single_process:
             line = find_direct_caller(depth=2)
             if line is not None:
-                self._endpoint.note_read(line)
+                self._endpoint.record_early_read(line)
         return communicator

@@ -1,4 +1,4 @@
-"""The memory of a run: what is sent, what stays on this rank, and what shares a message.
+"""Prepares the buffers of a run: inputs to send, local results, and packed messages.
 
 Each result has memory of its own, unless the plan allows an alias. No buffer outlives its run.
 """
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 def materialize_inputs(call: Call, tensors: Sequence[Tensor | None]) -> list[Any]:
-    """Make the inputs that leave this rank ready for a transport. Absent gradients become zeros."""
+    """Prepare the inputs that leave this rank for a transport. ``None`` gradients become zeros."""
     inputs = list(tensors)
     for i in call.routing.remote_sends:
         x = tensors[i]

@@ -8,7 +8,7 @@ from .._protocol.checksum import head_sum
 from .._protocol.diagnosis import CORRECT_CAT_SIZES
 from .._protocol.envelope import Route, encode_description
 from ..errors import ExchangeMismatch
-from .gradient_flow import loses_gradient, lost_gradient
+from .gradient_flow import loses_gradient, lost_gradient_error
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from .handshake import Handshake
 
 
-def agree(call: Call, handshake: Handshake, own_bits: Mapping[int, int]) -> None:
+def verify_collective(call: Call, handshake: Handshake, local_bits: Mapping[int, int]) -> None:
     """Trade envelopes with a few peers at a time, and merge the bits of all ranks.
 
     Raises:
@@ -26,17 +26,17 @@ def agree(call: Call, handshake: Handshake, own_bits: Mapping[int, int]) -> None
     """
     checksum = call.routing.checksum
     any_route = call.routing.rounds[0][0]  # All routes have the same payload and the same bits.
-    bits = own_bits[any_route.peer]
+    bits = local_bits[any_route.peer]
     sums = checksum.initial_sums if checksum else 0
     scale = 2**any_route.outgoing.checksum_bits  # The sums travel below the other bits.
     for round_index, routes in enumerate(call.routing.rounds):
-        handshake.send(routes, dict.fromkeys(own_bits, bits * scale + sums))
+        handshake.send(routes, dict.fromkeys(local_bits, bits * scale + sums))
         handshake.receive()
         peer_sums = {}
         for route in routes:
             peer_bits, peer_sums[route.peer] = divmod(handshake.received_bits[route.peer], scale)
             if call.is_backward:
-                bits &= peer_bits  # A result is absent if every input is.
+                bits &= peer_bits  # A result is None if every input is.
             else:
                 bits |= peer_bits  # A result requires grad if any input does.
         if checksum:
@@ -45,12 +45,12 @@ def agree(call: Call, handshake: Handshake, own_bits: Mapping[int, int]) -> None
     if sums and head_sum(sums) != 0:
         _report_wrong_size(call, handshake, any_route.outgoing)
     if not call.is_backward and loses_gradient(bits):
-        raise lost_gradient(call.plan, bits, "one rank", "another")
+        raise lost_gradient_error(call.plan, bits, "one rank", "another")
     handshake.merge_bits(bits)
 
 
 def _report_wrong_size(call: Call, handshake: Handshake, payload: Payload) -> NoReturn:
-    """Send each rank the size of its part in place of the checksum, and name a wrong size."""
+    """Send each rank the size of its chunk in place of the checksum, and name a wrong size."""
     plan = call.plan
     rank = call.communicator.rank
     ranks = plan.ranks or range(call.communicator.size)

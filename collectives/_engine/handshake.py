@@ -15,12 +15,12 @@ from typing import TYPE_CHECKING
 import torch
 
 from .._network.progress import Wait
-from .._protocol.description import Label, Moment
-from .._protocol.envelope import NO_FORWARD, REPEATED, encode_moment, make_key
+from .._protocol.description import CallPosition, Label
+from .._protocol.envelope import NO_FORWARD, REPEATED, encode_position, make_key
 from .._protocol.transport import memory_of
 from .._utils.call_site import find_call_site
 from .._utils.torch_internals import inside_backward, inside_checkpoint, inside_reentrant_checkpoint
-from .gradient_flow import NO_GRAD, loses_gradient, lost_gradient
+from .gradient_flow import NO_GRAD, loses_gradient, lost_gradient_error
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -43,8 +43,8 @@ class Handshake:
     Attributes:
         label: Identifies the exchange in error messages, and to its backward exchange.
         started: The ``time.monotonic()`` value at which the exchange has started.
-        since: The value from which the timeout counts.
-        due: For each peer that has yet to answer, the route, key and bits of this rank's envelope.
+        timeout_start: The value from which the timeout counts.
+        pending: The route, key and bits of the envelope sent to each peer that hasn't replied yet.
         received_bits: The bits of each peer whose envelope has passed the check. A native
             collective ends with one entry, which has the merged bits of all ranks.
     """
@@ -55,18 +55,18 @@ class Handshake:
         self._call = call
         self.is_async = is_async
         self.timeout = timeout
-        self.started = self.since = time.monotonic()
-        self.due: dict[int, tuple[Route, bytes, int]] = {}
+        self.started = self.timeout_start = time.monotonic()
+        self.pending: dict[int, tuple[Route, bytes, int]] = {}
         self.received_bits: dict[int, int] = {}
 
         if forward is None:
             label = _label_forward(call, is_async=is_async)
-            self._moment, self._step = encode_moment(label.moment)
+            self._position, self._step = encode_position(label.position)
             self._forward_numbers = call.communicator.step.backward_of  # A BackwardScope sets this.
             self._pass_kind = _pass_kind_in_backward(call) if inside_backward() else NO_FORWARD
         else:
             label = _label_backward(call, forward)
-            self._moment, _ = encode_moment(label.moment)
+            self._position, _ = encode_position(label.position)
             self._step = 0  # The forward exchange has compared the step.
             self._forward_numbers = forward.sequence_numbers
             self._pass_kind = NO_FORWARD
@@ -75,7 +75,7 @@ class Handshake:
     @property
     def deadline(self) -> float:
         """The ``time.monotonic()`` value at which a wait for a peer gives up."""
-        return self.since + self.timeout
+        return self.timeout_start + self.timeout
 
     def send(
         self, routes: Iterable[Route], bits: Mapping[int, int], inputs: Sequence[Tensor] = ()
@@ -90,12 +90,12 @@ class Handshake:
                 self._connect(peer)
             number = label.sequence_numbers[peer] = last_sent[peer] = last_sent.get(peer, 0) + 1
             key = make_key(self._forward_numbers.get(peer, self._pass_kind), number, self._step)
-            header = route.header(key, label.number, self._moment, bits[peer])
+            header = route.header(key, label.number, self._position, bits[peer])
             inline = [inputs[i] for i in route.outgoing.inline]
             connection.host_transport.send_envelope(
                 peer, header, inline, label, is_async=self.is_async
             )
-            self.due[peer] = route, key, bits[peer]
+            self.pending[peer] = route, key, bits[peer]
 
     def _connect(self, peer: int) -> None:
         """In a large job, a pair connects just before its first envelope."""
@@ -107,7 +107,7 @@ class Handshake:
         connection.progress.wait = None
 
     def receive(self, results: Sequence[Tensor] = ()) -> None:
-        """Wait for the envelopes that are due, verify them, and copy their tensors to the results.
+        """Wait for the pending envelopes, verify them, and copy their tensors to the results.
 
         Raises:
             ExchangeMismatch: A peer is in a different call.
@@ -116,7 +116,7 @@ class Handshake:
         label = self.label
         connection = call.communicator.connection
         host = connection.host_transport
-        for peer in host.waiting_order(list(self.due)):
+        for peer in host.waiting_order(list(self.pending)):
             self.begin_wait(peer)
             since = time.monotonic()
             envelope = host.receive_envelope(peer, self.deadline, label)
@@ -131,23 +131,23 @@ class Handshake:
             call.endpoint.sequence_numbers.update(label.sequence_numbers)
 
     def receive_after_failure(self) -> None:
-        """Verify those of the due envelopes that the peers have sent before they gave up."""
+        """Verify the pending envelopes that the peers sent before they gave up."""
         connection = self._call.communicator.connection
-        connection.wait_for_confirmations(list(self.due))
-        for peer in list(self.due):
+        connection.wait_for_confirmations(list(self.pending))
+        for peer in list(self.pending):
             with suppress(RuntimeError, OSError):
                 self._accept(peer, connection.host_transport.receive_envelope(peer, 0, self.label))
 
     def _accept(self, peer: int, envelope: bytes, results: Sequence[Tensor] = ()) -> None:
         call = self._call
-        route, key, own_bits = self.due.pop(peer)
+        route, key, local_bits = self.pending.pop(peer)
         bits = route.verify(envelope, key, self.label)
         # A native collective compares the grad modes only after its last round.
-        if not call.is_backward and not call.plan.native and loses_gradient(bits | own_bits):
+        if not call.is_backward and not call.plan.native and loses_gradient(bits | local_bits):
             here, there = f"rank {call.communicator.rank}", f"rank {peer}"
             if bits & NO_GRAD:
-                raise lost_gradient(call.plan, bits, debtor=there, creditor=here)
-            raise lost_gradient(call.plan, own_bits, debtor=here, creditor=there)
+                raise lost_gradient_error(call.plan, bits, debtor=there, creditor=here)
+            raise lost_gradient_error(call.plan, local_bits, debtor=here, creditor=there)
         self.received_bits[peer] = bits
         if route.inline_bytes:
             data = BytesIO(envelope)
@@ -160,7 +160,7 @@ class Handshake:
         number = self.label.sequence_numbers[peer]
         previous = self._call.endpoint.sequence_numbers.get(peer, 0)
         self._call.communicator.progress.wait = Wait(
-            self.label, self.since, peer, number, payload, previous, self.timeout
+            self.label, self.timeout_start, peer, number, payload, previous, self.timeout
         )
 
     def merge_bits(self, bits: int) -> None:
@@ -168,9 +168,9 @@ class Handshake:
         any_peer = next(iter(self.received_bits))
         self.received_bits = {any_peer: bits}
 
-    def discount(self, seconds: float) -> None:
-        """Leave the time in which an asynchronous exchange has not blocked out of its timeout."""
-        self.since += seconds
+    def extend_deadline(self, seconds: float) -> None:
+        """Extend the timeout so that it only counts the time an async exchange spends blocked."""
+        self.timeout_start += seconds
 
 
 def _label_forward(call: Call, *, is_async: bool) -> Label:
@@ -178,19 +178,21 @@ def _label_forward(call: Call, *, is_async: bool) -> Label:
     communicator = call.communicator
     unjoined = communicator.order.has_unjoined
     step = call.endpoint.read_step() + communicator.step.numbers
-    moment = Moment(step, communicator.step.iteration, unjoined, is_async=is_async)
+    position = CallPosition(step, communicator.step.iteration, unjoined, is_async=is_async)
     number = communicator.progress.count = communicator.progress.count + 1
     # Sending an envelope to a peer adds its sequence number.
-    return Label(number, call.description, find_call_site(), {}, moment)
+    return Label(number, call.description, find_call_site(), {}, position)
 
 
 def _label_backward(call: Call, forward: Label) -> Label:
     """Take the number, the step and the line of the forward exchange."""
     order = call.communicator.order
     number, _, call_site, _, (step, iteration, _, _, was_async) = forward
-    moment = Moment(step, iteration, order.has_unjoined, number in order.left_behind, was_async)
+    position = CallPosition(
+        step, iteration, order.has_unjoined, number in order.retained_numbers, was_async
+    )
     # The autograd thread of a device has no frames of the user's code.
-    return Label(number, call.description, call_site or find_call_site(), {}, moment)
+    return Label(number, call.description, call_site or find_call_site(), {}, position)
 
 
 def _pass_kind_in_backward(call: Call) -> int:

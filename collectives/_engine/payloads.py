@@ -102,7 +102,7 @@ class Payloads:
         self.works = []
         unpack_messages(self._call, self.messages, self._results)
 
-    def honor_matched_envelopes(self) -> None:
+    def post_matched_after_failure(self) -> None:
         """After a failure, post what peers count on, or their streams would hang in NCCL.
 
         A peer whose envelope matched posts its payload regardless of this rank's other peers.

@@ -1,4 +1,4 @@
-"""Decides what becomes of each transfer of a plan, once the shapes of its tensors are known.
+"""Decides how each transfer of a plan is sent, once the shapes of its tensors are known.
 
 A tensor travels inside an envelope, in a message of its own or through a native collective. It
 may also stay on this rank, or have no rank at the other end. The result is plain data.
@@ -34,7 +34,7 @@ class Routing(NamedTuple):
         remote_sends: The inputs that travel to other ranks.
         differentiable_sends: The inputs whose dtype can have a gradient.
         differentiable_receives: The results whose dtype can have a gradient.
-        absent_results: The results that are absent gradients in every run.
+        none_grad_results: The results that are ``None`` gradients in every run.
         volume: The traffic of one run, or ``None`` if this rank has no peer.
         device_links: What NCCL connects at its first use, whatever the shapes: the communicator
             of ``plan.ranks``, each peer and direction on it, and each kind of native collective.
@@ -42,14 +42,14 @@ class Routing(NamedTuple):
         copies: The (input, result) pairs of the tensors that this rank sends to itself.
         fills: The results that have no sender.
         rounds: For a native collective, the routes of each round of envelopes.
-        checksum: For a native ``all_to_all`` of uneven parts, compares the splits of all pairs.
+        checksum: For a native ``all_to_all`` of uneven chunks, compares the splits of all pairs.
     """
 
     routes: dict[int, Route]
     remote_sends: Sequence[int]
     differentiable_sends: tuple[int, ...]
     differentiable_receives: tuple[int, ...]
-    absent_results: Sequence[int]
+    none_grad_results: Sequence[int]
     volume: Volume | None
     device_links: frozenset[object]
     buckets: Sequence[Bucket] = ()
@@ -98,7 +98,7 @@ def route_messages(
         remote_sends=tuple([i for payload in outgoing.values() for i in payload.indices]),
         differentiable_sends=differentiable_indices(sent),
         differentiable_receives=differentiable_indices(expected),
-        absent_results=fills if description.is_backward else (),
+        none_grad_results=fills if description.is_backward else (),
         volume=volume if routes else None,
         device_links=frozenset(device_links),
         buckets=tuple(buckets),
@@ -149,7 +149,7 @@ def route_native_collective(
         bytes_sent=sum(spec.nbytes for spec in sent),
         bytes_received=sum(spec.nbytes for spec in expected),
     )
-    # Uneven parts take another algorithm, and empty tensors connect nothing.
+    # Uneven chunks take another algorithm, and empty tensors connect nothing.
     algorithm = (native, plan.ranks, has_splits, volume.bytes_received > 0)
     only_sends = native.name == "reduce" and any(send.peer != rank for send in plan.sends)
     return Routing(
@@ -157,7 +157,7 @@ def route_native_collective(
         remote_sends=payload.indices,
         differentiable_sends=differentiable_indices(sent),
         differentiable_receives=differentiable_indices(expected),
-        absent_results=payload.indices if only_sends else (),
+        none_grad_results=payload.indices if only_sends else (),
         volume=volume,
         device_links=frozenset([plan.ranks, algorithm]),
         rounds=rounds,

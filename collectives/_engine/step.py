@@ -1,4 +1,4 @@
-"""What a training loop tells the exchanges of one process group about the current step."""
+"""Tracks the training loop's current step for the exchanges of one process group."""
 
 from __future__ import annotations
 

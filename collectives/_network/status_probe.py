@@ -30,7 +30,7 @@ from .._protocol.transport import ConnectionLostError, TransportTimeoutError
 from .._runtime.settings import silent_seconds, stall_seconds
 from .._runtime.timeouts import patience, start_daemon
 from .._utils import reporting
-from .._utils.call_site import locate
+from .._utils.call_site import locate_thread
 from ..errors import MalformedRecord
 from .progress import Cause, ExitReason, Status
 from .transports.links import MAX_HEARTBEAT_BYTES, MAX_NOTICE_BYTES
@@ -278,7 +278,7 @@ class Heartbeat:
     def _add_location(self, own: Straggler) -> Straggler:
         """Add to the description of this rank where the thread that makes its calls is."""
         thread = self._progress.thread
-        location = "" if thread is None else locate(thread)
+        location = "" if thread is None else locate_thread(thread)
         if not location:
             return own
         return own._replace(text=f"{own.text}. Rank {self._rank} is now {location}")
@@ -581,10 +581,10 @@ def _hint(wait: Wait, straggler: Straggler) -> str:
     if wait.payload:
         return "Check the logs of that rank."
     label = wait.label
-    hint = hint_for_missing_rank(label.description, label.moment)
+    hint = hint_for_missing_rank(label.description, label.position)
     if label.description.is_backward:
         # Unless it has left, the peer may just as well be stuck before its backward pass.
         stuck = "Check whether that rank is blocked in a call that only some ranks make."
         # The more likely cause comes first. With unjoined exchanges, that is a missing join.
-        hint = f"{hint} {stuck}" if label.moment.unjoined else f"{stuck} {hint}"
+        hint = f"{hint} {stuck}" if label.position.unjoined else f"{stuck} {hint}"
     return hint

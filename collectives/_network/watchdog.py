@@ -38,7 +38,7 @@ from functools import partial
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from .._protocol.description import digest, format_ranks
-from .._protocol.diagnosis import Diagnosis, Side, diagnose, hint_for_missing_rank
+from .._protocol.diagnosis import Diagnosis, RankCall, diagnose, hint_for_missing_rank
 from .._protocol.records import (
     add_to_counter,
     malformed,
@@ -454,7 +454,7 @@ def _describe_cycle(cycle: list[PublishedStatus]) -> str:
     diagnosis = _diagnose_cycle(cycle)
     if diagnosis is None:
         own_status = cycle[0].status
-        hint = hint_for_missing_rank(own_status.description, own_status.moment)
+        hint = hint_for_missing_rank(own_status.description, own_status.position)
         text = f"{waiting}.\n{hint}"
     else:
         text = f"{diagnosis.problem}.\n{diagnosis.hint}\n    {waiting}:"
@@ -465,11 +465,11 @@ def _describe_cycle(cycle: list[PublishedStatus]) -> str:
 
 def _diagnose_cycle(cycle: list[PublishedStatus]) -> Diagnosis | None:
     """Return the most telling difference between the calls of a rank and of its peer."""
-    sides = [Side(rank, status.description, status.moment) for rank, status in cycle]
+    sides = [RankCall(rank, status.description, status.position) for rank, status in cycle]
     in_same_step = []
     in_different_steps = []
     for waiter, peer in _pairs_around(sides):
-        if waiter.moment.position == peer.moment.position:
+        if waiter.position.step_key == peer.position.step_key:
             in_same_step.append((waiter, peer))
         else:
             in_different_steps.append((waiter, peer))

@@ -7,7 +7,7 @@ total over all ranks is zero only by a chance of about 2**-60.
 A rank has heard from a *window* of consecutive ranks, which triples in each round. The last window
 may wrap around and hold some ranks twice, which would spoil the total. A rank therefore also keeps
 the sum over the first ranks of its window, the *head*, which ends up with each rank exactly once.
-A new head consists of zero, one or two whole windows, and the head of the next window. These are
+A new head consists of zero, one or two full windows, and the head of the next window. These are
 the lengths for 16 ranks::
 
     rounds   0   1   2   3
@@ -54,16 +54,16 @@ class Checksum:
             total += digest(send.leaf) * (sent - expected)
         self.initial_sums = _pack(window=total, head=total)
 
-    def combine(self, round_index: int, own: int, received: Mapping[int, int]) -> int:
+    def combine(self, round_index: int, local: int, received: Mapping[int, int]) -> int:
         """Return the sums after a round, given this rank's sums and the sums of each peer."""
         size = len(self._ranks)
         width = 3**round_index
         before = self._ranks[self._position - width]
         after = self._ranks[(self._position + width) % size]
-        adjacent = [received[before], own, received[after]]
+        adjacent = [received[before], local, received[after]]
         windows = [sums // PRIME for sums in adjacent]
-        num_whole = (size - 1) // width % 3  # A digit of size - 1 in base 3.
-        head = sum(windows[:num_whole]) + head_sum(adjacent[num_whole])
+        num_full = (size - 1) // width % 3  # A digit of size - 1 in base 3.
+        head = sum(windows[:num_full]) + head_sum(adjacent[num_full])
         return _pack(window=sum(windows), head=head)
 
 

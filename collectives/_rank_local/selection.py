@@ -14,7 +14,7 @@ from .._training.ddp import named_tensors
 from .._utils.reporting import abbreviate, rank_error
 from .._utils.torch_internals import (
     ignored_by_ddp,
-    is_sharded_by_others,
+    is_fsdp_or_zero_module,
     set_ignored_by_ddp,
     without_wrappers,
 )
@@ -199,7 +199,7 @@ class Selection:
                     f"{key} differs between ranks, but is a SyncBatchNorm over all of them",
                     "pass sync_batchnorm=False, and convert only the shared submodules",
                 )
-            if is_sharded_by_others(inner):
+            if is_fsdp_or_zero_module(inner):
                 problem = "FSDP or DeepSpeed manages the model, and takes the parts for replicas"
                 hint = "use DDP, or FSDP2 with DTensor parts and collectives.nn.local_shard"
                 raise rank_error(exchange, self.operation, problem, hint, kind=ContextError)

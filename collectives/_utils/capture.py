@@ -1,4 +1,4 @@
-"""Helpers for code that may run while a CUDA graph is being captured.
+"""Supports code that may run while a CUDA graph is being captured.
 
 A capture runs the Python code once, and only records the work of the device. A replay repeats that
 work, and nothing that the host has done.

@@ -1,4 +1,4 @@
-"""Decorators that control how ``torch.compile`` treats a function.
+"""Provides decorators that control how ``torch.compile`` treats a function.
 
 Importing Dynamo takes as long as importing torch, so none of these decorators imports Dynamo.
 """
@@ -54,7 +54,7 @@ def specialize(value: T) -> T:
     return value
 
 
-def holds(condition: bool) -> bool:  # noqa: FBT001
+def expect_true(condition: bool) -> bool:  # noqa: FBT001
     """Return whether a requirement on sizes is met.
 
     Dynamo cannot branch on a size that is read from a tensor, as by ``counts.tolist()``. Such a

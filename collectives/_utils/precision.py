@@ -1,4 +1,4 @@
-"""Helpers for fp16 and bf16 values, which are accumulated in float32."""
+"""Handles fp16 and bf16 values, which are accumulated in float32."""
 
 from __future__ import annotations
 

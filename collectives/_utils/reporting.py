@@ -1,4 +1,4 @@
-"""Builds tables, and the error messages that name the operation, the rank and a remedy."""
+"""Formats tables, and error messages that include the operation, the rank and a hint."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def rank_error(
     *,
     kind: type[CollectivesError] = ArgumentError,
 ) -> CollectivesError:
-    """Return an exception with the message ``operation: problem (rank r of n); remedy``.
+    """Return an exception with the message ``operation: problem (rank r of n); hint``.
 
     ``where`` is anything with a ``rank`` and a ``size``, such as an Exchange.
     """

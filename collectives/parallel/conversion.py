@@ -173,7 +173,7 @@ class Conversion:
     def _has_ranks(self) -> bool:
         """Bind the Exchange, and return whether there is a process group."""
         try:
-            return not endpoint_of(self.exchange).communicator.is_alone
+            return not endpoint_of(self.exchange).communicator.is_single_process
         except (ContextError, TopologyError) as error:
             error.args = (
                 f"{error}\nThe model was converted by {self.operation}. To run it in this process"

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, NamedTuple, TypeVar
 import torch
 
 from .._protocol.description import Label
-from .._protocol.diagnosis import Diagnosis, Side, diagnose, hint_for_missing_rank
+from .._protocol.diagnosis import Diagnosis, RankCall, diagnose, hint_for_missing_rank
 from .._protocol.transport import memory_of
 from .._utils.reporting import RankAndSize, rank_error
 from .._utils.torch_internals import dispatch_mode_flags, set_dispatch_mode_flags
@@ -496,8 +496,8 @@ def _diagnose_waits(awaited: Sequence[_PostedMessage]) -> list[Diagnosis]:
             continue
         if not isinstance(ours.exchange, Label) or not isinstance(theirs.exchange, Label):
             continue
-        here = Side(ours.rank, ours.exchange.description, ours.exchange.moment)
-        there = Side(theirs.rank, theirs.exchange.description, theirs.exchange.moment)
+        here = RankCall(ours.rank, ours.exchange.description, ours.exchange.position)
+        there = RankCall(theirs.rank, theirs.exchange.description, theirs.exchange.position)
         diagnosis = diagnose(here, there)
         if diagnosis:
             diagnoses.append(diagnosis)
@@ -507,7 +507,7 @@ def _diagnose_waits(awaited: Sequence[_PostedMessage]) -> list[Diagnosis]:
 def _hint_for_missing_rank(label: object) -> str:
     if not isinstance(label, Label):
         return _HINT
-    return hint_for_missing_rank(label.description, label.moment)
+    return hint_for_missing_rank(label.description, label.position)
 
 
 def _report(what: str, items: Sequence[object], hint: str) -> str:

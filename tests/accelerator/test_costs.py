@@ -230,7 +230,7 @@ def test_gradients_of_extremes_connect_no_peer() -> None:
 
 
 @accelerator.ranks(8, timeout=240)
-def test_messages_along_an_axis_travel_on_its_communicator() -> None:
+def test_messages_along_an_axis_are_sent_on_its_communicator() -> None:
     mesh = Exchange(Mesh((2, 4), axes=("data", "context"), periodic=True), RawDDPAdapter())
     x = torch.randn(1, 2, 8, 8, device=mesh.device, requires_grad=True)
     mesh.shift(x.detach(), axis="context")

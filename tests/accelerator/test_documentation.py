@@ -76,7 +76,7 @@ def test_script_without_its_cpu_argument(code: str, tmp_path: Path) -> None:
 
 
 @accelerator.ranks(3)
-def test_own_loss_on_a_group_that_has_only_nccl(rank: int) -> None:
+def test_custom_loss_on_a_group_that_has_only_nccl(rank: int) -> None:
     for recipe in custom_loss.RECIPES:
         custom_loss.check_recipe(RawDDPAdapter(), recipe, [4, 0, 3], accelerator.device())
     x = torch.ones(rank, rank + 1, device=accelerator.device())

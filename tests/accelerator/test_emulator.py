@@ -427,7 +427,7 @@ def test_coalesced_collectives(rank: int) -> None:
 
 
 @accelerator.ranks(3)
-def test_all_to_all_with_sizes_connects_even_for_empty_parts(rank: int) -> None:
+def test_all_to_all_with_sizes_connects_even_for_empty_chunks(rank: int) -> None:
     """Each rank sends ``peer`` elements to each peer, so rank 0 receives nothing."""
     received = full(-1, 3 * rank)
     dist.all_to_all_single(received, full(rank, 3), [rank] * 3, [0, 1, 2])

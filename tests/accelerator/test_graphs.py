@@ -57,7 +57,7 @@ def capture(step: Callable[[], T], warmup_steps: int = 1) -> tuple[CUDAGraph, T]
     return graph, results
 
 
-def assert_refused(step: Callable[[], object], reason: str) -> None:
+def assert_rejected(step: Callable[[], object], reason: str) -> None:
     with pytest.raises(ArgumentError, match=f"CUDA graph is being captured.*{reason}"), capturing():
         step()
 
@@ -114,7 +114,7 @@ def test_one_graph_for_each_step_of_a_schedule(rank: int, world_size: int) -> No
     use_side_stream()
     x = torch.ones(1, dtype=torch.float64, device=exchange.device)
     exchange.gossip_([x], step=0)
-    assert_refused(lambda: exchange.gossip_([x], step=0), "would not follow the Schedule")
+    assert_rejected(lambda: exchange.gossip_([x], step=0), "would not follow the Schedule")
 
     graphs = []
     for step in range(schedule.period):
@@ -159,7 +159,7 @@ def test_inductor_keeps_verified_exchanges_out_of_its_graphs(
 
 @pytest.mark.slow
 @accelerator.ranks(1, 2)
-def test_verified_exchanges_are_refused(rank: int, world_size: int) -> None:
+def test_verified_exchanges_are_rejected(rank: int, world_size: int) -> None:
     """A refused call posts nothing, so it does not matter that only one rank makes it."""
     ring = Exchange(Ring, RawDDPAdapter())
     use_side_stream()
@@ -174,12 +174,12 @@ def test_verified_exchanges_are_refused(rank: int, world_size: int) -> None:
     for forward in forwards.values():
         step = partial(forward_and_backward, ring, forward, x)
         if rank == 0:
-            assert_refused(step, "verify=False")
+            assert_rejected(step, "verify=False")
         step()
 
 
 @accelerator.ranks(2)
-def test_verified_backward_is_refused() -> None:
+def test_verified_backward_is_rejected() -> None:
     ring = Exchange(Ring, RawDDPAdapter())
     use_side_stream()
     x = torch.ones(2, device=ring.device, requires_grad=True)
@@ -189,7 +189,7 @@ def test_verified_backward_is_refused() -> None:
 
 
 @accelerator.ranks(2)
-def test_data_on_the_host_is_refused(rank: int) -> None:
+def test_data_on_the_host_is_rejected(rank: int) -> None:
     ring = Exchange(Ring, RawDDPAdapter(), verify=False)
     use_side_stream()
     x = torch.full((2,), float(rank), device=ring.device)
@@ -203,32 +203,32 @@ def test_data_on_the_host_is_refused(rank: int) -> None:
     for reason, tree in trees.items():
         for operation in operations:
             operation(tree)
-            assert_refused(partial(operation, tree), reason)
+            assert_rejected(partial(operation, tree), reason)
     assert ring.shift(x).tolist() == [1 - rank] * 2
 
     y = x.view(1, 1, 2, 1)
     documents = torch.zeros(1, 2, dtype=torch.int64, device=ring.device)
-    assert_refused(lambda: ring_attention(y, y, y, ring, document_ids=documents), "document_ids")
+    assert_rejected(lambda: ring_attention(y, y, y, ring, document_ids=documents), "document_ids")
 
 
 @pytest.mark.filterwarnings("ignore:.*NCCL is faster")
 @accelerator.ranks(2, group=False)
-def test_staging_through_gloo_is_refused() -> None:
+def test_staging_through_gloo_is_rejected() -> None:
     accelerator.init_process_group("gloo", eager=False)
     ring = Exchange(Ring, RawDDPAdapter(device=accelerator.device()), verify=False)
     use_side_stream()
     step = partial(ring.shift, torch.ones(2, device=ring.device))
     step()
-    assert_refused(step, "through the host")
+    assert_rejected(step, "through the host")
 
 
 @accelerator.ranks(2)
-def test_new_calls_are_refused(rank: int) -> None:
+def test_new_calls_are_rejected(rank: int) -> None:
     ring = Exchange(Ring, RawDDPAdapter(), verify=False)
     use_side_stream()
     x = torch.full((2,), float(rank), device=ring.device)
     for operation in (ring.shift, ring.all_gather, ring.all_reduce):
-        assert_refused(partial(operation, x), "this call is new")
+        assert_rejected(partial(operation, x), "this call is new")
         expected = operation(x)
         graph, result = capture(partial(operation, x), warmup_steps=0)
         graph.replay()
@@ -236,19 +236,19 @@ def test_new_calls_are_refused(rank: int) -> None:
 
 
 @accelerator.ranks(2)
-def test_wait_for_an_earlier_start_is_refused(rank: int) -> None:
+def test_wait_for_an_earlier_start_is_rejected(rank: int) -> None:
     ring = Exchange(Ring, RawDDPAdapter(), verify=False)
     use_side_stream()
     x = torch.full((2,), float(rank), device=ring.device)
-    assert_refused(ring.shift(x, async_op=True).wait, "started before it")
+    assert_rejected(ring.shift(x, async_op=True).wait, "started before it")
     assert ring.shift(x).tolist() == [1 - rank] * 2
 
 
 @accelerator.ranks(1)
-def test_gradient_cache_is_refused() -> None:
+def test_gradient_cache_is_rejected() -> None:
     use_side_stream()
     x = torch.ones(4, 2, device=accelerator.device())
-    assert_refused(lambda: gradient_cache(nn.Dropout(), x, chunk_size=2), "random state")
+    assert_rejected(lambda: gradient_cache(nn.Dropout(), x, chunk_size=2), "random state")
 
 
 # ---- Converted models ----------------------------------------------------------------------------
@@ -267,7 +267,7 @@ def training_step(model: nn.Module, images: Tensor) -> tuple[Tensor, Tensor]:
 @pytest.mark.slow
 @pytest.mark.parametrize(("create", "mesh"), [(ResNet, (4,)), (partial(UNet, 2), (2, 2))])
 @accelerator.ranks(4, timeout=240)
-def test_replays_train_a_cnn_like_one_process(
+def test_replays_train_a_cnn_like_a_single_process(
     create: Callable[[], nn.Module], mesh: tuple[int, ...]
 ) -> None:
     exchange = Exchange(Mesh(mesh), RawDDPAdapter(), verify=False)
@@ -359,7 +359,7 @@ def dropout_by_bernoulli(x: Tensor) -> Tensor:
 
 
 @accelerator.ranks(3)
-def test_replays_draw_the_random_numbers_of_the_first_rank(rank: int) -> None:
+def test_replays_generate_the_random_numbers_of_the_first_rank(rank: int) -> None:
     exchange = Exchange(Ring, RawDDPAdapter(), verify=False)
     use_side_stream()
     model = domain_parallel(Noisy(functional.dropout), exchange, dims={2: "ring"})
@@ -388,7 +388,7 @@ def test_replays_draw_the_random_numbers_of_the_first_rank(rank: int) -> None:
 
 
 @accelerator.ranks(2)
-def test_local_functions_must_not_draw_random_numbers() -> None:
+def test_local_functions_must_not_generate_random_numbers() -> None:
     exchange = Exchange(Ring, RawDDPAdapter(), verify=False)
     use_side_stream()
     x = torch.ones(1, 2, 6, 8, dtype=torch.float64, device=exchange.device)
@@ -407,9 +407,9 @@ def test_local_functions_must_not_draw_random_numbers() -> None:
     x.normal_(generator=torch.Generator(exchange.device).manual_seed(0))
     graph.replay()
     assert_close(results, (functional.scaled_dot_product_attention(x, x, x), x.sin()))
-    assert_refused(partial(attend, 0.5), "the same random numbers")
-    assert_refused(partial(apply, functional.dropout), "the same random numbers")
-    assert_refused(lambda: shard(x, exchange, {2: "ring"}), "check=False")
+    assert_rejected(partial(attend, 0.5), "the same random numbers")
+    assert_rejected(partial(apply, functional.dropout), "the same random numbers")
+    assert_rejected(lambda: shard(x, exchange, {2: "ring"}), "check=False")
 
 
 @accelerator.ranks(2)
@@ -419,11 +419,11 @@ def test_conversions_that_cannot_be_captured() -> None:
     use_side_stream()
     x = torch.ones(1, 1, 8, device=verified.device)
     pooling = domain_parallel(nn.MaxPool1d(3), verified, dims={2: "ring"})
-    assert_refused(partial(pooling, x), "verify=False")
+    assert_rejected(partial(pooling, x), "verify=False")
     pooling = domain_parallel(nn.MaxPool1d(3), unverified, dims={2: "ring"})
-    assert_refused(partial(pooling, x.cpu()), "the input is on the CPU")
+    assert_rejected(partial(pooling, x.cpu()), "the input is on the CPU")
 
     decoder = NanoGPT().to(unverified.device)
     context_parallel(decoder, unverified, embedding=decoder.wte)
     tokens = torch.ones(1, 8, dtype=torch.int64, device=unverified.device)
-    assert_refused(partial(decoder, tokens), "must read its batch on the host")
+    assert_rejected(partial(decoder, tokens), "must read its batch on the host")

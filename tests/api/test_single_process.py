@@ -141,7 +141,7 @@ def test_export_has_only_operators_of_torch_and_any_length(name: str, grad: bool
 @legacy_exporter
 @needs_torchscript
 @pytest.mark.parametrize("name", OPERATIONS)
-def test_trace_holds_for_other_values_and_lengths(name: str) -> None:
+def test_trace_applies_to_other_values_and_lengths(name: str) -> None:
     model = Apply(lambda e, x: OPERATIONS[name].call(e, weight * x))
     weight = nn.Parameter(torch.ones(()))  # The check of a trace repeats it under no_grad.
     model.weight = weight
@@ -201,7 +201,7 @@ def test_loss_can_be_exported(loss: Callable[[Exchange], nn.Module]) -> None:
 
 
 @pytest.mark.ranks(2)
-def test_export_between_ranks_is_refused_until_the_group_is_gone(
+def test_export_between_ranks_is_rejected_until_the_group_is_gone(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setenv("RANK", str(dist.get_rank()))
@@ -223,7 +223,7 @@ def test_export_between_ranks_is_refused_until_the_group_is_gone(
 
 @pytest.mark.slow
 @pytest.mark.ranks(2)
-def test_strict_export_between_ranks_is_refused() -> None:
+def test_strict_export_between_ranks_is_rejected() -> None:
     model = Mixer(Exchange(Ring, RawDDPAdapter()))
     with torch.no_grad():
         model(X)
@@ -393,7 +393,7 @@ def test_one_rank_can_predict_with_a_module_around_the_trained_one(rank: int) ->
     assert model.sizes == [2, 2]
 
 
-def test_running_trainer_whose_ranks_have_no_group_is_not_taken_for_one_rank() -> None:
+def test_running_trainer_whose_ranks_have_no_group_is_not_mistaken_for_one_rank() -> None:
     """The strategy for XLA is such a subclass of DDPStrategy."""
     model = Model()
     model.trainer = pl.Trainer(devices=2, strategy="ddp", **QUIET)
@@ -476,7 +476,9 @@ def test_code_compiled_without_a_group_is_compiled_again(rank: int, tmp_path: Pa
     assert shift(torch.tensor(rank)) == 2 - rank
 
 
-def test_process_of_a_launcher_is_not_taken_for_one_rank(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_process_of_a_launcher_is_not_mistaken_for_one_rank(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setenv("RANK", "1")
     monkeypatch.setenv("WORLD_SIZE", "2")
     with pytest.raises(ContextError, match="rank 1 of 2"):
@@ -496,7 +498,7 @@ def no_garbage_collection() -> Iterator[None]:
 @pytest.mark.usefixtures("no_garbage_collection")
 @pytest.mark.parametrize("make", [Model, lambda: copy.deepcopy(Model())])
 @pytest.mark.parametrize("runs", [False, True])
-def test_module_is_freed_at_once(make: Callable[[], Model], runs: bool) -> None:
+def test_module_is_freed_immediately(make: Callable[[], Model], runs: bool) -> None:
     model = make()
     if runs:
         model(X)
@@ -517,7 +519,7 @@ def test_pickle_of_a_submodule_leaves_the_model_out() -> None:
     torch.testing.assert_close(pickle.loads(data)(X), model(X))
 
 
-def test_shallow_copy_that_has_outlived_its_model_is_refused() -> None:
+def test_shallow_copy_that_has_outlived_its_model_is_rejected() -> None:
     model = copy.copy(Model())
     with pytest.raises(ContextError, match="deepcopy"):
         pl.Trainer(max_epochs=1, **QUIET).fit(model, batches())

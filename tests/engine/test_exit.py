@@ -63,7 +63,7 @@ def test_reading_a_key_neither_blocks_nor_writes(kind: str, tmp_path: Path) -> N
         assert read_key(store, "key") == value.encode()
 
 
-def test_silent_store_is_waited_for_once_and_used_again_when_it_recovers() -> None:
+def test_unresponsive_store_is_waited_for_once_and_used_again_when_it_recovers() -> None:
     health = StoreHealth()
     recovered = threading.Event()
     calls = []
@@ -82,7 +82,7 @@ def test_silent_store_is_waited_for_once_and_used_again_when_it_recovers() -> No
     assert health.attempt(request) == "answer"
 
 
-def test_store_that_has_gone_gets_one_request() -> None:
+def test_store_that_is_gone_gets_one_request() -> None:
     """For each request that fails, torch logs a stack trace."""
     server = TCPStore("127.0.0.1", 0, is_master=True, use_libuv=not IS_WINDOWS)
     client = mock.Mock(wraps=TCPStore("127.0.0.1", server.port, use_libuv=not IS_WINDOWS))
@@ -94,7 +94,7 @@ def test_store_that_has_gone_gets_one_request() -> None:
     assert len(client.method_calls) == 1
 
 
-def test_store_that_is_watched_gets_no_request_once_it_has_gone() -> None:
+def test_store_that_is_monitored_gets_no_request_once_it_is_gone() -> None:
     server = TCPStore("127.0.0.1", 0, is_master=True, use_libuv=not IS_WINDOWS)
     store = PrefixStore("prefix", TCPStore("localhost", server.port, use_libuv=not IS_WINDOWS))
     health = StoreHealth(store)
@@ -142,7 +142,7 @@ def test_closing_waits_for_the_request_in_flight() -> None:
 
 
 @pytest.mark.slow
-def test_closing_does_not_wait_for_a_silent_store() -> None:
+def test_closing_does_not_wait_for_an_unresponsive_store() -> None:
     health = StoreHealth()
     with health.waiting():
         health.close()

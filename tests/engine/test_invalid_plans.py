@@ -34,7 +34,7 @@ def faulty_shift(ring: Exchange, x: Tensor, fault: str, as_pytree: bool) -> list
     return [result[0] if as_pytree else result for result in received]
 
 
-def refuse_and_mend(adapter: Adapter, fault: str, mode: str) -> None:
+def raise_and_fix(adapter: Adapter, fault: str, mode: str) -> None:
     ring = Exchange(Ring, adapter)
     x = torch.tensor(ring.rank + 1.0)
     ring.shift(x)
@@ -51,13 +51,13 @@ def refuse_and_mend(adapter: Adapter, fault: str, mode: str) -> None:
     "mode", ["tensor", "pytree", pytest.param("compiled", marks=pytest.mark.slow)]
 )
 @pytest.mark.parametrize("fault", MESSAGES)
-def test_error_and_its_remedy(fault: str, mode: str, has_group: bool) -> None:
+def test_error_and_its_fix(fault: str, mode: str, has_group: bool) -> None:
     if mode == "compiled":
         torch.compiler.reset()
     if has_group:
-        simulate(3, refuse_and_mend, fault, mode)
+        simulate(3, raise_and_fix, fault, mode)
     else:
-        refuse_and_mend(RawDDPAdapter(device="cpu"), fault, mode)
+        raise_and_fix(RawDDPAdapter(device="cpu"), fault, mode)
 
 
 @pytest.mark.parametrize("channels", [(0, 0), (0, 2)], ids=["repeated", "never sent"])

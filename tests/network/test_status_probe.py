@@ -16,7 +16,7 @@ from collectives._network.progress import Cause, Progress, Status, Wait
 from collectives._network.status_probe import Heartbeat, Straggler
 from collectives._network.transports.links import MAX_HEARTBEAT_BYTES, MAX_NOTICE_BYTES
 from collectives._network.watchdog import Watchdog
-from collectives._protocol.description import Description, Label, Moment
+from collectives._protocol.description import CallPosition, Description, Label
 from collectives._protocol.records import encode
 from collectives._runtime.store import single_process_store
 from tests.support.descriptions import long_label
@@ -345,7 +345,7 @@ def test_long_texts_are_cut_to_fit() -> None:
 # ---- untrusted bytes -----------------------------------------------------------------------------
 
 CAUSE = Cause("PeerLost", 1, "rank 1 raised ValueError", (1, 2))
-STATUS = Status("exchange #2", Description("shift"), Moment((1,)), 0, 1, blocks="0 1 1 False")
+STATUS = Status("exchange #2", Description("shift"), CallPosition((1,)), 0, 1, blocks="0 1 1 False")
 WATCHDOG_KEYS = {
     "status/1": STATUS,
     "left/0": 1,

@@ -73,7 +73,7 @@ def test_envelopes_of_both_passes_grow_with_the_logarithm(
     simulate(size, program)
 
 
-def test_frozen_inputs_and_unused_results_are_told_beside_the_checksum() -> None:
+def test_frozen_inputs_and_unused_results_are_reported_alongside_the_checksum() -> None:
     counts = random_counts(5)
 
     def program(adapter: SimulatedAdapter) -> None:
@@ -137,7 +137,7 @@ def test_mistakes_in_several_tensors_do_not_cancel() -> None:
 
 
 @pytest.mark.parametrize("on_nccl", [False, True])
-def test_remedies_for_wrong_cat_sizes(on_nccl: bool) -> None:
+def test_fixes_for_wrong_cat_sizes(on_nccl: bool) -> None:
     def program(adapter: SimulatedAdapter, cat_sizes: Sequence[list[int] | None]) -> list[int]:
         ring = ring_on_nccl(adapter) if on_nccl else Exchange(Ring, adapter)
         x = torch.arange(3) + 10 * ring.rank
@@ -151,7 +151,7 @@ def test_remedies_for_wrong_cat_sizes(on_nccl: bool) -> None:
 
 
 @pytest.mark.parametrize("wrong_sizes", [[2, 1], [1, 1]])
-def test_remedy_for_parts_that_differ_along_dim(wrong_sizes: list[int]) -> None:
+def test_fix_for_chunks_that_differ_along_dim(wrong_sizes: list[int]) -> None:
     whole = torch.arange(9).view(3, 3)
 
     def program(adapter: SimulatedAdapter, sizes_of_rank_1: list[int]) -> Tensor:

@@ -61,7 +61,7 @@ WRONG: dict[str, tuple[object, bytes]] = {
 
 
 @pytest.mark.parametrize("case", WRONG)
-def test_error_is_one_short_line_with_a_remedy(case: str) -> None:
+def test_error_is_one_short_line_with_a_hint(case: str) -> None:
     kind, data = WRONG[case]
     with pytest.raises(MalformedRecord, match=r"^it is malformed: .*same version.*PORT") as caught:
         parse(kind, data, "it")

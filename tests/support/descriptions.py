@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collectives._protocol.description import Description, Label, Moment, Tensors
+from collectives._protocol.description import CallPosition, Description, Label, TensorSummary
 
 
 def long_label(text: str) -> Label:
     """Return the label of an exchange with rank 1 that has ``text`` wherever a text can be long."""
-    tensors = Tensors(text, text, text, shapes=-(2**63), repeats=10**6)
+    tensors = TensorSummary(text, text, text, shapes=-(2**63), repeats=10**6)
     description = Description(
         function=text,
         arguments=((text, text),) * 100,
@@ -18,4 +18,4 @@ def long_label(text: str) -> Label:
         sent=tensors,
         expected=tensors,
     )
-    return Label(1, description, text, {1: 1}, Moment((-(2**200),) * 100, iteration=2**40))
+    return Label(1, description, text, {1: 1}, CallPosition((-(2**200),) * 100, iteration=2**40))

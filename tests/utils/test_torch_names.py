@@ -60,21 +60,21 @@ def test_the_node_of_a_leaf() -> None:
     check(
         "variable",
         dir(torch.autograd.graph.get_gradient_edge(x).node),
-        "_engine.autograd.none_grads:propagate_absence",
+        "_engine.autograd.none_grads:propagate_none_grads",
         "_engine.autograd.fsdp:_find_usages",
         "_engine.autograd.join:is_constant",
         "_engine.autograd.skipped:_input_leaves",
     )
     if torch.__version__ >= "2.10":
-        check("grad_dtype", dir(x), "_engine.autograd.none_grads:_fill_absent_grad")
+        check("grad_dtype", dir(x), "_engine.autograd.none_grads:_fill_none_grad")
 
 
 @pytest.mark.usefixtures("world")
 def test_tensor_subclasses() -> None:
     fake = FakeTensorMode().from_tensor(torch.ones(1))
-    check("fake_mode", dir(fake), "_engine.arguments:_find_refusal")
+    check("fake_mode", dir(fake), "_engine.arguments:_find_rejection_reason")
     x = DTensor.from_local(torch.ones(1), init_device_mesh("cpu", (2,)))
-    check("to_local", dir(x), "_engine.arguments:_find_refusal")
+    check("to_local", dir(x), "_engine.arguments:_find_rejection_reason")
     check("placements", dir(x), "testing._exact:convert_model")
     check("DTensor", [type(x).__name__], "nn.shards:local_shard")
 

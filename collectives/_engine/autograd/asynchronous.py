@@ -33,14 +33,20 @@ from .communicate import (
     Backward,
     Gradients,
     allow_backward,
-    checked_call,
     communicate,
-    prepare_for_absent,
+    prepare_for_none_grads,
     record_without_backward,
+    validate_call,
 )
 from .dry_run import is_dry_run
 from .skipped import WATCHED_RUNS, warn_if_skipped
-from .token import ChainPosition, apply_ordered, empty_output, prepare_inputs, record_constant
+from .token import (
+    ChainPosition,
+    apply_ordered,
+    empty_output,
+    prepare_inputs,
+    record_no_grad_exchange,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -48,7 +54,7 @@ if TYPE_CHECKING:
     from ..._protocol.plan import Plan, Spec
     from ..call import Call
     from ..endpoint import Endpoint
-    from ..gradient_flow import GradientFlow, Offer
+    from ..gradient_flow import GradientFlow, RequiresGradFlags
     from ..order import Recordable
 
 
@@ -63,16 +69,16 @@ def start_communicate(
 ) -> Callable[[], Sequence[Tensor]]:
     """Start ``communicate``, and return a function that waits for the results."""
     communicator = endpoint.communicator
-    is_local = communicator.is_alone or is_dry_run(communicator, tensors)
+    is_local = communicator.is_single_process or is_dry_run(communicator, tensors)
     if is_local or transforms_active() or forward_ad_active():
         return hand_over(communicate(endpoint, plan, tensors, expected, fill=fill, device=device))
     run_single_rank_hooks(endpoint, plan.name)
-    call, tensors = checked_call(endpoint, plan, tensors, expected, fill, device)
-    if call.offer is not None:
-        return _start_recorded(call, call.offer, tensors, fill)
+    call, tensors = validate_call(endpoint, plan, tensors, expected, fill, device)
+    if call.grad_flags is not None:
+        return _start_recorded(call, call.grad_flags, tensors, fill)
     request = async_request.start(call, tensors, fill=fill)
     if call.grad:
-        record_constant(endpoint, call.device)
+        record_no_grad_exchange(endpoint, call.device)
     return request.wait
 
 
@@ -95,20 +101,20 @@ def start_gradient_exchange(
 
 
 def _start_recorded(
-    call: Call, offer: Offer, tensors: Sequence[Tensor], fill: float
+    call: Call, grad_flags: RequiresGradFlags, tensors: Sequence[Tensor], fill: float
 ) -> Callable[[], Sequence[Tensor]]:
-    """Start an exchange. Its wait records it in the autograd graph, unless it is constant."""
+    """Start an exchange. Its wait records it in the autograd graph if it needs a backward."""
     communicator = call.communicator
     is_chained = call.endpoint.settings.is_chained
-    if not offer.has_sends:
+    if not grad_flags.has_sends:
         allow_backward(call)
     with torch.no_grad():  # A detached input would hide whether it needs a snapshot.
-        request = async_request.start(call, tensors, fill=fill, bits=offer.bits)
-    started = _Started(call, offer, request, tensors)
+        request = async_request.start(call, tensors, fill=fill, bits=grad_flags.bits)
+    started = _StartedExchange(call, grad_flags, request, tensors)
     inputs = prepare_inputs(communicator, tensors)[0] if is_chained else tensors
     start_output = _Start.apply(started, *inputs)  # type: ignore[no-untyped-call]
     # A checkpoint must repeat the start on all ranks, even if the wait lies outside of it.
-    record_constant(call.endpoint, call.device)
+    record_no_grad_exchange(call.endpoint, call.device)
     unwaited = _Unwaited(started)
     stream = current_stream(call.device)
 
@@ -116,13 +122,17 @@ def _start_recorded(
         results = request.wait()
         unwaited.cancel()
         flow = started.flow()
-        if flow.is_constant:
+        if flow.is_no_grad:
             record_without_backward(call)
             allow_backward(call)  # A join may have come since the start.
             return results
         if call.plan.has_ties:
             take_over_from(stream, tensors)
-        state = (started, Backward(call, started.label, offer, flow, tensors, results), results)
+        state = (
+            started,
+            Backward(call, started.label, grad_flags, flow, tensors, results),
+            results,
+        )
         # Only the wait is on the token chain, because a backward pass may run before it.
         # After a join, one rank may read a sum by itself, so only its results lead to a backward.
         is_late = unwaited.is_joined and call.plan.collective
@@ -136,18 +146,18 @@ def _start_recorded(
     return wait
 
 
-class _Started:
+class _StartedExchange:
     """What the autograd nodes of one asynchronous exchange share. It keeps no input or result."""
 
     def __init__(
         self,
         call: Call,
-        offer: Offer,
+        grad_flags: RequiresGradFlags,
         request: async_request.AsyncRequest,
         tensors: Sequence[Tensor],
     ) -> None:
         self.call = call
-        self.offer = offer
+        self.grad_flags = grad_flags
         self.label = request.handshake.label
         self._handshake = request.handshake
         self._aliases = find_aliases(tensors)
@@ -155,7 +165,7 @@ class _Started:
 
     def flow(self) -> GradientFlow:
         """Return which transfers have a gradient, once the envelopes have been verified."""
-        return self.offer.settle(self._handshake.received_bits, self._aliases)
+        return self.grad_flags.resolve(self._handshake.received_bits, self._aliases)
 
     def expect_gradients(self, wait: Callable[[], Gradients]) -> None:
         """Keep the result of :meth:`Backward.start` for :meth:`take_gradients`."""
@@ -167,7 +177,7 @@ class _Started:
         assert wait is not None
         self._wait_for_gradients = None  # The graph must not keep the gradients alive.
         gradients = wait()
-        prepare_for_absent(ctx, gradients, self.offer.requires_grad)
+        prepare_for_none_grads(ctx, gradients, self.grad_flags.requires_grad)
         return gradients
 
 
@@ -175,7 +185,7 @@ class _Start(torch.autograd.Function):
     """Connects the inputs of an asynchronous exchange to an empty output, and waits in backward."""
 
     @staticmethod
-    def forward(ctx: Any, started: _Started, *_inputs: Tensor) -> Tensor:
+    def forward(ctx: Any, started: _StartedExchange, *_inputs: Tensor) -> Tensor:
         ctx.started = started
         ctx.set_materialize_grads(False)
         return empty_output(started.call.device)
@@ -194,7 +204,7 @@ class _Wait(torch.autograd.Function):
         ctx: Any,
         position: ChainPosition,
         _token: Tensor,
-        state: tuple[_Started, Backward, list[Tensor]],
+        state: tuple[_StartedExchange, Backward, list[Tensor]],
         start_output: Tensor,
     ) -> Any:
         ctx.started, ctx.backward_pass, results = state
@@ -229,27 +239,27 @@ class _Unwaited:
         is_joined: Whether a ``join`` has come before the wait.
     """
 
-    def __init__(self, started: _Started) -> None:
+    def __init__(self, started: _StartedExchange) -> None:
         self.is_joined = False
         self.call = call = started.call
         self._started = started
         self._others: dict[int, Recordable] = {}
-        # Without envelopes, an absent gradient could not be told from a lost gradient.
+        # Without envelopes, a None gradient would look the same as a lost gradient.
         if call.endpoint.settings.is_chained and call.has_envelopes and not inside_backward():
             self._others = call.communicator.order.open_chain().unwaited
-            # The previous exchange is verified by now. If it is constant, it needs no join.
+            # The previous exchange is verified by now. Without a backward, it doesn't need a join.
             previous = next(reversed(self._others.values()), None)
             if previous is not None:
-                previous.cancel_if_constant()
+                previous.cancel_if_no_grad()
             self._others[started.label.number] = self
 
     def cancel(self) -> None:
         """Record nothing at the next ``join``."""
         self._others.pop(self._started.label.number, None)
 
-    def cancel_if_constant(self) -> None:
+    def cancel_if_no_grad(self) -> None:
         """Call :meth:`cancel` if the exchange has no backward."""
-        if self._started.flow().is_constant:
+        if self._started.flow().is_no_grad:
             self.cancel()
 
     def record(self) -> None:
@@ -263,13 +273,13 @@ class _Unwaited:
         started = self._started
         call.communicator.verify_latest()
         flow = started.flow()
-        if flow.is_constant:
+        if flow.is_no_grad:
             return
-        # With ties, no input equals these results. The shares of absent gradients do not matter.
+        # With ties, no input equals these results. The shares of None gradients do not matter.
         zero = torch.zeros((), device=call.device)
         inputs = [zero.expand(spec.shape) for spec in call.sent]
         results = [zero + 1] * len(inputs)
-        backward = Backward(call, started.label, started.offer, flow, inputs, results)
+        backward = Backward(call, started.label, started.grad_flags, flow, inputs, results)
         wait = backward.start(token, [None] * len(call.expected))
         after_backward(lambda: self._reject_gradients(wait()))
 

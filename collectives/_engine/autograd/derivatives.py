@@ -48,10 +48,10 @@ def none_for_integers(
     return [next(remaining) if differentiable(spec.dtype) else None for spec in specs]
 
 
-def zeros_for_absent(
+def zeros_for_none_grads(
     device: torch.device, specs: Sequence[Spec], values: Sequence[Tensor | None]
 ) -> list[Tensor]:
-    """Replace each absent gradient or tangent with zeros."""
+    """Replace each ``None`` gradient or tangent with zeros."""
     return [
         torch.zeros(spec.shape, dtype=spec.dtype, device=device) if x is None else x
         for spec, x in zip(specs, values, strict=True)
@@ -77,5 +77,5 @@ def send_tangents(
     """Send the tangents of the inputs along the same plan, and return the outputs' tangents."""
     tangents = drop_integers(call.sent, tangents)
     check_not_vectorized(call, tangents)
-    filled = zeros_for_absent(call.device, call.tangent.sent, tangents)
+    filled = zeros_for_none_grads(call.device, call.tangent.sent, tangents)
     return none_for_integers(call.expected, run(call.tangent, filled))

@@ -10,8 +10,8 @@ from torch import Tensor
 from ..._protocol.messages import local_copies
 from ..._protocol.plan import spec_of
 from ..._utils.compiler import is_tracing
-from ..arguments import check_copies, check_fill, check_plan, common_device
-from .dry_run import check_dry_run, make_up_results
+from ..arguments import check_fill, check_local_copies, check_plan, common_device
+from .dry_run import check_dry_run, make_dummy_results
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -34,15 +34,15 @@ def run_locally(
     if expected is None:
         expected = sent
     check_plan(communicator, plan, len(sent), len(expected))
-    if not communicator.is_alone:
+    if not communicator.is_single_process:
         check_dry_run(endpoint, plan.operation)
         device = device or common_device(communicator, plan, [x.device for x in tensors])
-        return make_up_results(plan, tensors, expected, device)
+        return make_dummy_results(plan, tensors, expected, device)
     copies = local_copies(plan, rank=0)
     if not is_tracing():
         communicator.check_ready()
         check_fill(communicator, plan, expected, fill)
-        check_copies(communicator, plan, copies, sent, expected)
+        check_local_copies(communicator, plan, copies, sent, expected)
     sources = {j: tensors[i] for i, j in copies}
     results = []
     for j, (shape, dtype) in enumerate(expected):

@@ -1,4 +1,4 @@
-"""Prepares the graph upstream of an exchange for an absent (``None``) gradient.
+"""Prepares the graph upstream of an exchange for a ``None`` gradient.
 
 An exchange can return a gradient to some ranks only, as in a broadcast or at the end of an open
 ring. DDP handles that. FSDP and DeepSpeed ZeRO reduce only the gradients that exist locally, so
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 _VISITED = "collectives.visited"
 
 
-def propagate_absence(ctx: Any) -> None:
+def propagate_none_grads(ctx: Any) -> None:
     """Let ``None`` flow from a node to the leaves, and give sharded parameters zeros instead.
 
     Call this from a ``backward`` that may return ``None`` where other ranks return a gradient.
@@ -56,10 +56,10 @@ def propagate_absence(ctx: Any) -> None:
                 node.set_materialize_grads(True)
             leaf = getattr(node, "variable", None)
             if isinstance(leaf, torch.nn.Parameter) and is_sharded_parameter(leaf):
-                node.register_prehook(partial(_fill_absent_grad, leaf))
+                node.register_prehook(partial(_fill_none_grad, leaf))
 
 
-def stand_ins(
+def replace_placeholders(
     specs: Sequence[Spec], devices: Sequence[torch.device], placeholders: Sequence[Tensor]
 ) -> list[Tensor]:
     """Return tensors that are never read, to take the place of a receiver's ``placeholders``.
@@ -94,7 +94,7 @@ class _Replace(torch.autograd.Function):
         return None, *zeros
 
 
-def _fill_absent_grad(parameter: Tensor, gradients: Sequence[Tensor | None]) -> None:
+def _fill_none_grad(parameter: Tensor, gradients: Sequence[Tensor | None]) -> None:
     # A hook may not replace None with a tensor. The hooks that reduce .grad run after this one.
     if gradients[0] is None and parameter.grad is None and parameter.requires_grad:
         parameter.grad = torch.zeros_like(parameter, dtype=getattr(parameter, "grad_dtype", None))

@@ -151,7 +151,7 @@ def test_rollout_through_exchanges(ticks: int, depth: int, ending: str) -> None:
 @pytest.mark.slow
 @pytest.mark.ranks(2, timeout=280)
 @pytest.mark.parametrize("kind", ["plain", "joined", "checkpoint"])
-def test_rollout_beside_exchanges(kind: str) -> None:
+def test_rollout_alongside_exchanges(kind: str) -> None:
     """Each exchange sees one node of a chain that has no exchange in it."""
     exchange = Exchange(Ring, RawDDPAdapter())
     weight = torch.ones(1, requires_grad=True)
@@ -243,13 +243,13 @@ def test_visits_grow_linearly_with_the_ticks(is_async: bool, uses_results: bool)
     def count_visits(ticks: int) -> int:
         with (
             mock.patch.object(token, "saved_tensors_freed", wraps=saved_tensors_freed) as freed,
-            mock.patch.object(none_grads, "is_hook_node", wraps=is_hook_node) as absence,
+            mock.patch.object(none_grads, "is_hook_node", wraps=is_hook_node) as none_grad_walk,
             mock.patch.object(
                 skipped, "_edges_without_tokens", wraps=skipped._edges_without_tokens
             ) as watched,
         ):
             simulate(2, program, ticks)
-        return len(freed.mock_calls) + len(absence.mock_calls) + len(watched.mock_calls)
+        return len(freed.mock_calls) + len(none_grad_walk.mock_calls) + len(watched.mock_calls)
 
     # The counts vary a little with the order of a set. Quadratic growth would give a factor near 4.
     assert count_visits(40) < 2.3 * count_visits(20)

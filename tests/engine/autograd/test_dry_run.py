@@ -75,7 +75,7 @@ def on_one_rank(program: Callable[[Exchange], object], rank: int = 1, topology: 
 
 @each_mode
 @pytest.mark.parametrize("name", OPERATIONS)
-def test_shapes_or_refusal_on_a_real_group(name: str, mode: Mode) -> None:
+def test_shapes_or_rejection_on_a_real_group(name: str, mode: Mode) -> None:
     def program(exchange: Exchange) -> None:
         runs = name.startswith(RUN_ON_A_REAL_GROUP)
         with nullcontext() if runs else pytest.raises(ArgumentError, match="has no data to send"):
@@ -95,7 +95,7 @@ def test_shapes_on_the_fake_backend(name: str) -> None:
 
 
 @pytest.mark.parametrize("rank", range(3))
-def test_open_ends_and_graphs_need_the_fake_backend(rank: int) -> None:
+def test_boundaries_and_graphs_need_the_fake_backend(rank: int) -> None:
     for topology, operations in IRREGULAR.items():
         for name, operation in operations.items():
             program = partial(check_shapes, operation=operation, mode=MODES[0])
@@ -132,7 +132,7 @@ REFUSED: dict[str, Call] = {
 
 
 @pytest.mark.parametrize("name", REFUSED)
-def test_a_call_that_may_be_real_elsewhere_is_refused(name: str) -> None:
+def test_a_call_that_may_be_real_elsewhere_is_rejected(name: str) -> None:
     def program(exchange: Exchange) -> None:
         with pytest.raises(ArgumentError, match="meta tensor has no data to send"):
             REFUSED[name](exchange, new_input().to("meta"))
@@ -199,7 +199,7 @@ def test_one_rank_makes_dry_runs_before_and_inside_real_steps(rank: int, mode: M
     assert exchange.stats()["exchanges"] == 4
 
 
-def test_flops_are_those_of_the_real_call_with_constants() -> None:
+def test_flops_are_those_of_the_real_call_with_no_grad_tensors() -> None:
     def count(adapter: Adapter, device: str) -> int:
         exchange = Exchange(Ring, adapter)
         x = torch.ones(4, 4, device=device, requires_grad=True)

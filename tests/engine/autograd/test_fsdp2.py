@@ -114,7 +114,7 @@ def raises_for(module: str, *, with_grad: str, without_grad: str) -> Any:
 # ---- inputs that require grad on only some ranks -------------------------------------------------
 
 
-def remedy_and_error(device: str) -> None:
+def check_fix_and_error(device: str) -> None:
     exchange = Exchange(Ring, RawDDPAdapter())
     model = sharded_net(world_mesh(device))
     chain_loss(exchange, model, hint=True).backward()
@@ -130,12 +130,12 @@ def remedy_and_error(device: str) -> None:
 @pytest.mark.slow
 @pytest.mark.ranks(2, 3)
 def test_plain_data_on_one_rank_and_received_tensors_on_the_others() -> None:
-    remedy_and_error("cpu")
+    check_fix_and_error("cpu")
 
 
 @accelerator.ranks(2)
 def test_plain_data_and_received_tensors_on_an_accelerator() -> None:
-    remedy_and_error("cuda")
+    check_fix_and_error("cuda")
 
 
 @pytest.mark.sample("ranks=2")
@@ -282,7 +282,7 @@ BOTH_REMEDIES = r"shift.*only some ranks.*\(rank \d of \d\).*requires_grad_\(\).
 @pytest.mark.parametrize("periodic", [True, False])
 @pytest.mark.parametrize("frozen", [{1, 2}, {0}], ids=str)
 @pytest.mark.ranks(3)
-def test_ranks_that_send_a_constant_raise_in_any_step(
+def test_ranks_that_send_a_no_grad_tensor_raise_in_any_step(
     rank: int, frozen: set[int], periodic: bool
 ) -> None:
     ring = Exchange(Ring(3, periodic=periodic), RawDDPAdapter())
@@ -342,13 +342,13 @@ def only_rank_0_sends_a_constant(form: str, device: str) -> None:
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("form", ["blocking", "asynchronous", "functional", "checkpoint"])
 @pytest.mark.ranks(4)
-def test_ranks_whose_neighbors_agree_learn_of_the_constant(form: str) -> None:
+def test_ranks_whose_neighbors_agree_detect_the_no_grad_tensor(form: str) -> None:
     only_rank_0_sends_a_constant(form, "cpu")
 
 
 @pytest.mark.slow
 @accelerator.ranks(3)
-def test_all_ranks_learn_of_the_constant_on_an_accelerator() -> None:
+def test_all_ranks_detect_the_no_grad_tensor_on_an_accelerator() -> None:
     only_rank_0_sends_a_constant("blocking", "cuda")
 
 

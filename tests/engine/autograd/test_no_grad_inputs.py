@@ -21,7 +21,7 @@ from tests.support import accelerator
 from tests.support.pairs import Exchanges
 
 
-def check_constants_have_no_backward(adapter: Adapter) -> None:
+def check_no_grad_tensors_have_no_backward(adapter: Adapter) -> None:
     exchanges = Exchanges.create(adapter)
     ring = exchanges.ring
     x = torch.ones(2, 2, device=ring.device)
@@ -46,22 +46,22 @@ def check_constants_have_no_backward(adapter: Adapter) -> None:
 
 @pytest.mark.sample("3")
 @pytest.mark.parametrize("size", [1, 2, 3, 5])
-def test_constants_have_no_backward(size: int) -> None:
-    simulate(size, check_constants_have_no_backward)
+def test_no_grad_tensors_have_no_backward(size: int) -> None:
+    simulate(size, check_no_grad_tensors_have_no_backward)
 
 
 @pytest.mark.ranks(2)
-def test_constants_have_no_backward_between_processes() -> None:
-    check_constants_have_no_backward(RawDDPAdapter())
+def test_no_grad_tensors_have_no_backward_between_processes() -> None:
+    check_no_grad_tensors_have_no_backward(RawDDPAdapter())
 
 
 @accelerator.ranks(2)
-def test_constants_have_no_backward_on_the_accelerator() -> None:
-    check_constants_have_no_backward(RawDDPAdapter())
+def test_no_grad_tensors_have_no_backward_on_the_accelerator() -> None:
+    check_no_grad_tensors_have_no_backward(RawDDPAdapter())
 
 
 @pytest.mark.parametrize("async_op", [False, True])
-def test_labels_beside_features_outlive_the_step(async_op: bool) -> None:
+def test_labels_alongside_features_outlive_the_step(async_op: bool) -> None:
     def program(adapter: Adapter) -> Tensor | None:
         ring = Exchange(Ring, adapter)
         w = torch.tensor(1.0 + ring.rank, requires_grad=True)
@@ -178,7 +178,7 @@ def test_checkpoint_whose_input_requires_grad_on_only_some_ranks() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("compiled", [{0}, {1, 2}], ids=str)
 @pytest.mark.ranks(3, timeout=200)
-def test_compiled_neighbors_meet_eager_ones(rank: int, compiled: set[int]) -> None:
+def test_compiled_neighbors_match_eager_ones(rank: int, compiled: set[int]) -> None:
     ring = Exchange(Ring, RawDDPAdapter())
 
     def loss(x: Tensor) -> Tensor:

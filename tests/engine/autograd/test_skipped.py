@@ -30,7 +30,7 @@ def energy(exchange: Exchange, x: Tensor, is_async: bool, detach: bool = False) 
     return (x * x if exchange.rank == 0 else x * received).sum()
 
 
-def slope(adapter: Adapter, size: int, how: str, is_async: bool) -> float:
+def input_gradient(adapter: Adapter, size: int, how: str, is_async: bool) -> float:
     exchange = Exchange(Ring(size, periodic=False), adapter)
     x = torch.tensor([1.0 + exchange.rank], requires_grad=True)
     for _ in range(2):
@@ -57,7 +57,7 @@ def slope(adapter: Adapter, size: int, how: str, is_async: bool) -> float:
 def test_skipped_exchange_warns_once(size: int, is_async: bool, how: str) -> None:
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
-        assert simulate(size, slope, size, how, is_async)[0] == 2
+        assert simulate(size, input_gradient, size, how, is_async)[0] == 2
     assert len(caught) == (size > 1)
     for warning in caught:
         for part in ("exchange.grad", "shift", "test_skipped.py", f"rank 0 of {size}"):
@@ -67,12 +67,12 @@ def test_skipped_exchange_warns_once(size: int, is_async: bool, how: str) -> Non
 @sizes
 @modes
 @pytest.mark.parametrize("how", ["exchange.grad", "backward", "checkpoint", "detach"])
-def test_remedies_are_quiet(size: int, is_async: bool, how: str) -> None:
+def test_fixes_do_not_warn(size: int, is_async: bool, how: str) -> None:
     expected = 2 if size == 1 or how == "detach" else 8
-    assert simulate(size, slope, size, how, is_async)[0] == expected
+    assert simulate(size, input_gradient, size, how, is_async)[0] == expected
 
 
-def test_local_gradient_before_the_exchange_is_quiet() -> None:
+def test_local_gradient_before_the_exchange_does_not_warn() -> None:
     def program(adapter: Adapter) -> float:
         exchange = Exchange(Ring, adapter)
         x = torch.tensor(1.0 + exchange.rank, requires_grad=True)
@@ -87,7 +87,9 @@ def test_local_gradient_before_the_exchange_is_quiet() -> None:
 
 @sizes
 @modes
-def test_local_gradient_after_a_shift_on_a_closed_ring_is_quiet(size: int, is_async: bool) -> None:
+def test_local_gradient_after_a_shift_on_a_closed_ring_does_not_warn(
+    size: int, is_async: bool
+) -> None:
     def program(adapter: Adapter) -> Any:
         exchange = Exchange(Ring, adapter)
         x = torch.tensor(1.0 + exchange.rank, requires_grad=True)
@@ -115,13 +117,13 @@ def test_root_of_a_broadcast_warns_however_deep_its_input_lies() -> None:
         simulate(2, program)
 
 
-def test_process_without_a_group_is_quiet() -> None:
-    assert slope(RawDDPAdapter(alone=True), 1, "grad", is_async=False) == 2
+def test_process_without_a_group_does_not_warn() -> None:
+    assert input_gradient(RawDDPAdapter(alone=True), 1, "grad", is_async=False) == 2
 
 
 @sizes
 @modes
-def test_complete_gradients_are_quiet(size: int, is_async: bool) -> None:
+def test_complete_gradients_do_not_warn(size: int, is_async: bool) -> None:
     def program(adapter: Adapter) -> None:
         exchange = Exchange(Ring, adapter)
         x, other = torch.ones(2, requires_grad=True), torch.ones(2, requires_grad=True)

@@ -118,7 +118,7 @@ def broadcast_steps(adapter: Adapter, placeholder: Callable[[Tensor], Tensor], a
 
 
 @pytest.mark.parametrize("api", ["inputs", "grad"])
-def test_exchange_that_only_some_ranks_need_raises_and_has_remedies(api: str) -> None:
+def test_exchange_that_only_some_ranks_need_raises_and_has_fixes(api: str) -> None:
     """Autograd prunes a node that does not lead to the inputs, even if a peer needs it."""
     with pytest.raises(ExchangeMismatch, match=r"exchange\.grad.*inputs="):
         simulate(2, broadcast_steps, torch.empty_like, api)

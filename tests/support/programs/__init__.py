@@ -1,16 +1,17 @@
-"""Random programs of several ranks, judged by plain torch in one process.
+"""Generates random multi-rank programs and checks them against single-process PyTorch.
 
-``program``     describes a program, and prints it.
-``operations``  has an entry for each operation: its arguments, its call and its reference.
-``grid``        says who the neighbors are, without the library.
-``choices``     makes the random decisions, so that Hypothesis can shrink them.
-``generate``    draws programs.
-``local``       has the arithmetic of a single rank, which both interpreters use.
-``reference``   interprets a program with plain torch in one process.
-``ranks``       interprets a program with the library on one rank.
-``judge``       compares the two.
-``search``      runs many programs, and shrinks the first failure.
+``program``     describes a program and prints it
+``operations``  defines each operation's arguments, call and reference
+``grid``        computes the neighbors without using the library
+``choices``     makes the random decisions in a way that Hypothesis can shrink
+``generate``    generates programs
+``local``       provides the per-rank arithmetic that both interpreters use
+``reference``   interprets a program with plain PyTorch in a single process
+``ranks``       interprets a program with the library on one rank
+``oracle``      compares the two interpreters' results
+``search``      runs many programs and shrinks the first failure
+``__main__``    runs the search from the command line
 
 A program within the library's limits must be exact, and must not warn. A program that breaks a
-limit must be exact or loud, except for ``judge.SILENT``. ``make programs`` draws new programs.
+limit must be exact or loud, except for ``oracle.SILENT``. ``make programs`` generates new ones.
 """

@@ -26,8 +26,8 @@ from .program import (
     Checkpoint,
     Compute,
     Ending,
-    Form,
     Grad,
+    InputForm,
     Join,
     Limit,
     Program,
@@ -74,7 +74,7 @@ class _Signature(NamedTuple):
 
     api: str
     operation: Operation
-    form: Form
+    form: InputForm
     no_grad: Ranks
     is_async: bool
 
@@ -149,17 +149,17 @@ class _Features:
             return dict.fromkeys(leaves, self.late_ranks)
         return {leaf: self.some_ranks() for leaf in self.choose.some_of(leaves, 0.3)}
 
-    def by_rank(self, draw: Callable[[], T]) -> tuple[T, ...]:
+    def by_rank(self, generate: Callable[[], T]) -> tuple[T, ...]:
         if self.ranks_differ and self.choose.chance(0.6):
-            return tuple(draw() for _ in self.ranks)
-        return (draw(),) * len(self.ranks)
+            return tuple(generate() for _ in self.ranks)
+        return (generate(),) * len(self.ranks)
 
 
 def _others(options: Sequence[T], current: T) -> list[T]:
     return [option for option in options if option != current]
 
 
-def _fitted(form: Form, api: str, operation: Operation) -> Form:
+def _fitted(form: InputForm, api: str, operation: Operation) -> InputForm:
     """Return the nearest form that the operation takes."""
     takes_pytree = operation.takes == "pytree" and api == "exchange"
     if operation.takes == "pair":
@@ -319,7 +319,7 @@ class _StepWriter:
             kinds = [kind for kind in kinds if kind is not SameLoss]
         elif api == "functional" and not features.has_grad and choose.chance(0.4):
             kinds = [SameLoss]  # Few programs allow these functions.
-        operation = choose.one_of(kinds).draw(choose, self.grid(api))
+        operation = choose.one_of(kinds).generate(choose, self.grid(api))
         operation.ndim = choose.one_of([2, 2, 2, 2, 2, 1, 1, 4])
         if isinstance(operation, PointToPoint) and api == "exchange":
             operation.fill = choose.one_of([0, *_FILLS])
@@ -335,7 +335,7 @@ class _StepWriter:
         lacks_join = operation.needs_join(api) and not may_only_send
         lacks_reference = features.has_grad and not operation.is_plain_autograd()
         if lacks_reference or (lacks_join and not features.ignores_results):
-            return Shift.draw(self.choose, operation.grid)
+            return Shift.generate(self.choose, operation.grid)
         return operation
 
     def layouts(self) -> tuple[str, ...]:
@@ -351,7 +351,9 @@ class _StepWriter:
         layouts = ("plain",) * len(features.ranks)
         if features.has_layouts and choose.chance(0.5):
             layouts = self.layouts()
-        form = Form(tuple(detached), choose.one_of(features.dtypes), layouts, choose.chance(0.3))
+        form = InputForm(
+            tuple(detached), choose.one_of(features.dtypes), layouts, choose.chance(0.3)
+        )
         no_grad = features.ranks if choose.chance(0.05) else ()
         return _Signature(api, operation, form, no_grad, features.has_async and choose.chance(0.8))
 
@@ -386,7 +388,7 @@ class _StepWriter:
         elif change == "layout":
             form = form._replace(layouts=self.layouts())
         elif change == "requires_grad":
-            form = form._replace(detached=self.other_constants(form.detached))
+            form = form._replace(detached=self.other_detached(form.detached))
         elif change == "structure":
             form = form._replace(detached=form.detached[:1])
         elif change == "grad mode":
@@ -395,7 +397,7 @@ class _StepWriter:
             is_async = not is_async
         return _Signature(api, operation, form, no_grad, is_async)
 
-    def other_constants(self, detached: tuple[Ranks, ...]) -> tuple[Ranks, ...]:
+    def other_detached(self, detached: tuple[Ranks, ...]) -> tuple[Ranks, ...]:
         """Change which inputs are detached, or on which ranks."""
         features = self.features
         if detached != detached[::-1]:

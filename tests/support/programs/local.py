@@ -69,9 +69,9 @@ def _pattern(shape: tuple[int, ...], device: torch.device, phase: int = 0) -> Te
     return (numbers.square() + phase).cos().view(*shape).to(device)
 
 
-def make_leaf(name: str, seed: int, device: torch.device, *, is_trained: bool) -> Tensor:
+def make_leaf(name: str, seed: int, device: torch.device, *, requires_grad: bool) -> Tensor:
     x = _pattern(SHAPE, device, phase=len(LEAVES) * seed + LEAVES.index(name) + 1).clone()
-    return nn.Parameter(x, is_trained) if name in PARAMETERS else x.requires_grad_(is_trained)
+    return nn.Parameter(x, requires_grad) if name in PARAMETERS else x.requires_grad_(requires_grad)
 
 
 def resized(x: Tensor, shape: tuple[int, ...]) -> Tensor:

@@ -1,6 +1,6 @@
-"""The operations that programs call. Each class draws its arguments, and has its own reference.
+"""Defines the operations that programs call, each with random arguments and a reference.
 
-A row of ``tests.support.operations.OPERATIONS`` needs no class, because :class:`Row` draws it.
+A row of ``tests.support.operations.OPERATIONS`` needs no class, because :class:`Row` covers it.
 """
 
 # ruff: noqa: ARG002, ARG003 - All entries have the same signatures.
@@ -59,13 +59,13 @@ class Operation(ABC):
     variable: ClassVar[tuple[str, ...]] = ("rows",)
 
     @classmethod
-    def draw(cls, choose: Choices, grid: Grid) -> Self:
+    def generate(cls, choose: Choices, grid: Grid) -> Self:
         return cls(grid, even_rows(choose, grid))
 
     def with_other_argument(self, choose: Choices) -> Self:
         """Return this operation with another value for one group of its arguments, if possible."""
         for _ in range(3):
-            other = vars(self.draw(choose, self.grid))
+            other = vars(self.generate(choose, self.grid))
             changes = [{name: other[name] for name in group.split()} for group in self.variable]
             candidates = [replace(self, **change) for change in changes]
             if different := [candidate for candidate in candidates if candidate != self]:
@@ -77,7 +77,7 @@ class Operation(ABC):
         grid = self.grid.along(axis)
         if grid.length == self.grid.length:
             return replace(self, grid=grid)
-        return self.draw(choose, grid)
+        return self.generate(choose, grid)
 
     @abstractmethod
     def call(self, api: Any, rank: int, tree: Any, **options: Any) -> Any:
@@ -142,7 +142,7 @@ def any_rows(choose: Choices, grid: Grid) -> Sizes:
     return even_rows(choose, grid)
 
 
-def arriving(xs: Tensors, source: int | None, rank: int, fill: int = 0) -> Tensor:
+def received_from(xs: Tensors, source: int | None, rank: int, fill: int = 0) -> Tensor:
     return torch.full_like(xs[rank], fill) if source is None else xs[source]
 
 
@@ -168,7 +168,7 @@ class Shift(PointToPoint):
     variable = ("rows", "offset")
 
     @classmethod
-    def draw(cls, choose: Choices, grid: Grid) -> Self:
+    def generate(cls, choose: Choices, grid: Grid) -> Self:
         return cls(grid, any_rows(choose, grid), choose.one_of([1, 1, 1, -1, 2, -2, 0, 6]))
 
     def call(self, api: Any, rank: int, tree: Any, **options: Any) -> Any:
@@ -176,7 +176,7 @@ class Shift(PointToPoint):
         return api.shift(tree, self.offset, shapes=self.shapes, **self.where(api), **options)
 
     def reference(self, xs: Tensors, rank: int) -> Tensors:
-        return [arriving(xs, self.grid.source(rank, self.offset), rank, self.fill)]
+        return [received_from(xs, self.grid.source(rank, self.offset), rank, self.fill)]
 
 
 @dataclass
@@ -189,7 +189,7 @@ class Permute(PointToPoint):
     variable = ("rows", "pairs is_along_axis")
 
     @classmethod
-    def draw(cls, choose: Choices, grid: Grid) -> Self:
+    def generate(cls, choose: Choices, grid: Grid) -> Self:
         is_along_axis = len(grid.shape) > 1 and choose.chance(0.7)
         members = range(grid.length) if is_along_axis else grid.ranks
         pairs = list(enumerate(choose.shuffled(members[::-1])))
@@ -203,14 +203,14 @@ class Permute(PointToPoint):
     def reference(self, xs: Tensors, rank: int) -> Tensors:
         ranks = self.grid.line(self.grid.ranks, rank) if self.is_along_axis else self.grid.ranks
         sources = {ranks[destination]: ranks[source] for source, destination in self.pairs}
-        return [arriving(xs, sources.get(rank), rank, self.fill)]
+        return [received_from(xs, sources.get(rank), rank, self.fill)]
 
 
 class ExchangeOne(PointToPoint):
     """The same input goes to both neighbors."""
 
     @classmethod
-    def draw(cls, choose: Choices, grid: Grid) -> Self:
+    def generate(cls, choose: Choices, grid: Grid) -> Self:
         return cls(grid, any_rows(choose, grid))
 
     def call(self, api: Any, rank: int, tree: Any, **options: Any) -> Any:
@@ -221,7 +221,9 @@ class ExchangeOne(PointToPoint):
         return list(returned)
 
     def reference(self, xs: Tensors, rank: int) -> Tensors:
-        return [arriving(xs, self.grid.source(rank, offset), rank, self.fill) for offset in (1, -1)]
+        return [
+            received_from(xs, self.grid.source(rank, offset), rank, self.fill) for offset in (1, -1)
+        ]
 
 
 class ExchangeTwo(PointToPoint):
@@ -235,8 +237,8 @@ class ExchangeTwo(PointToPoint):
 
     def reference(self, xs: Sequence[Tensors], rank: int) -> Sequence[Tensors]:
         to_right, to_left = zip(*xs, strict=True)
-        from_left = arriving(to_right, self.grid.source(rank, 1), rank, self.fill)
-        from_right = arriving(to_left, self.grid.source(rank, -1), rank, self.fill)
+        from_left = received_from(to_right, self.grid.source(rank, 1), rank, self.fill)
+        from_right = received_from(to_left, self.grid.source(rank, -1), rank, self.fill)
         return [(from_left, from_right)]
 
 
@@ -244,7 +246,7 @@ class RingPass(Operation):
     apis = ("exchange",)
 
     @classmethod
-    def draw(cls, choose: Choices, grid: Grid) -> Self:
+    def generate(cls, choose: Choices, grid: Grid) -> Self:
         return cls(grid, any_rows(choose, grid))
 
     def call(self, api: Any, rank: int, tree: Any, **options: Any) -> Any:
@@ -275,7 +277,7 @@ class Neighborhood(Operation):
     variable = ("rows", "kind", "edges")
 
     @classmethod
-    def draw(cls, choose: Choices, grid: Grid) -> Self:
+    def generate(cls, choose: Choices, grid: Grid) -> Self:
         kind = choose.one_of(["allgather", "alltoall", "allreduce"])
         pairs = [(a, b) for a in grid.ranks for b in grid.ranks if a != b]
         count = choose.one_of([0, 0, 0, 1, 3, 6]) if pairs else 0
@@ -307,7 +309,7 @@ class Neighborhood(Operation):
         return list(returned)
 
     def reference(self, xs: Tensors, rank: int) -> Tensors:
-        received = [arriving(xs, source, rank) for source in self.sources(rank)]
+        received = [received_from(xs, source, rank) for source in self.sources(rank)]
         return [sum(received, xs[rank]) / 2] if self.kind == "allreduce" else received
 
     def needs_join(self, api: str) -> bool:
@@ -330,7 +332,7 @@ class HaloExchange(Operation):
     method: ClassVar[str] = "halo_exchange"
 
     @classmethod
-    def draw(cls, choose: Choices, grid: Grid) -> Self:
+    def generate(cls, choose: Choices, grid: Grid) -> Self:
         has_corners = len(grid.shape) == 2 and choose.chance(0.5)
         axes = (grid.axis, 1 - grid.axis) if has_corners else (grid.axis,)
         heights = [choose.one_of([ROWS, 3]) for _ in range(grid.length)]
@@ -341,7 +343,7 @@ class HaloExchange(Operation):
         return cls(grid, rows, axes, width, mode)
 
     def along(self, choose: Choices, axis: int) -> Self:
-        return self.draw(choose, self.grid.along(axis))  # The rows depend on the axis.
+        return self.generate(choose, self.grid.along(axis))  # The rows depend on the axis.
 
     def call(self, api: Any, rank: int, tree: Any, **options: Any) -> Any:
         method = getattr(api, self.method)
@@ -356,12 +358,12 @@ class HaloExchange(Operation):
             xs = [x.transpose(0, dim) for x in padded]
         return [xs[rank]]
 
-    def pad_alone(self, x: Tensor) -> Tensor:
+    def pad_locally(self, x: Tensor) -> Tensor:
         return pad(x.T, self.width, "constant" if self.mode == "zeros" else self.mode).T
 
     def pad_rows(self, xs: Tensors, grid: Grid, rank: int) -> Tensor:
         before, after = self.width
-        front, _, back = self.pad_alone(xs[rank]).split([before, len(xs[rank]), after])
+        front, _, back = self.pad_locally(xs[rank]).split([before, len(xs[rank]), after])
         if (left := grid.source(rank, 1)) is not None:
             front = xs[left][len(xs[left]) - before :]
         if (right := grid.source(rank, -1)) is not None:
@@ -412,7 +414,7 @@ class AllGather(Operation):
     variable = ("rows", "knows_sizes")
 
     @classmethod
-    def draw(cls, choose: Choices, grid: Grid) -> Self:
+    def generate(cls, choose: Choices, grid: Grid) -> Self:
         return cls(grid, any_rows(choose, grid), choose.chance(0.4))
 
     def call(self, api: Any, rank: int, tree: Any, **options: Any) -> Any:
@@ -433,7 +435,7 @@ class AllReduce(Operation):
     variable = ("rows", "op", "further_axes")
 
     @classmethod
-    def draw(cls, choose: Choices, grid: Grid) -> Self:
+    def generate(cls, choose: Choices, grid: Grid) -> Self:
         op = choose.one_of(["sum", *REDUCTIONS])
         others = [axis for axis in range(len(grid.shape)) if axis != grid.axis]
         return cls(grid, even_rows(choose, grid), op, choose.some_of(others, 0.5))
@@ -473,7 +475,7 @@ class ReduceScatter(Operation):
     variable = ("rows sizes", "op")
 
     @classmethod
-    def draw(cls, choose: Choices, grid: Grid) -> Self:
+    def generate(cls, choose: Choices, grid: Grid) -> Self:
         rows = even_rows(choose, grid)
         sizes = choose.partition(rows[0], grid.length) if choose.chance(0.4) else None
         return cls(grid, rows, choose.one_of(["sum", "sum", "max", "min"]), sizes)
@@ -505,7 +507,7 @@ class AllToAll(Operation):
     variable = ("rows dim sizes knows_sizes",)
 
     @classmethod
-    def draw(cls, choose: Choices, grid: Grid) -> Self:
+    def generate(cls, choose: Choices, grid: Grid) -> Self:
         rows = any_rows(choose, grid)
         if choose.chance(0.5):
             sizes = tuple(choose.partition(total, grid.length) for total in rows)
@@ -542,7 +544,7 @@ class Broadcast(Operation):
     method: ClassVar[str] = "broadcast"
 
     @classmethod
-    def draw(cls, choose: Choices, grid: Grid) -> Self:
+    def generate(cls, choose: Choices, grid: Grid) -> Self:
         root = choose.one_of(range(grid.length))
         return cls(grid, any_rows(choose, grid), root, has_placeholder=not choose.chance(0.3))
 
@@ -578,7 +580,7 @@ class Gather(Operation):
     variable = ("rows", "root")
 
     @classmethod
-    def draw(cls, choose: Choices, grid: Grid) -> Self:
+    def generate(cls, choose: Choices, grid: Grid) -> Self:
         return cls(grid, any_rows(choose, grid), choose.one_of(range(grid.length)))
 
     def call(self, api: Any, rank: int, tree: Any, **options: Any) -> Any:
@@ -611,7 +613,7 @@ class SameLoss(Operation):
     variable = ("rows", "function")
 
     @classmethod
-    def draw(cls, choose: Choices, grid: Grid) -> Self:
+    def generate(cls, choose: Choices, grid: Grid) -> Self:
         function = choose.one_of(["all_reduce", "all_gather", "sum_gradient", "split"])
         return cls(grid, even_rows(choose, grid), function)
 
@@ -659,7 +661,7 @@ class RingAttention(Operation):
     takes = "pair"
 
     @classmethod
-    def draw(cls, choose: Choices, grid: Grid) -> Self:
+    def generate(cls, choose: Choices, grid: Grid) -> Self:
         return cls(grid._replace(periodic=(True,) * len(grid.shape)), (ROWS,) * len(grid.ranks))
 
     def call(self, api: Exchange, rank: int, tree: Any, **options: Any) -> Any:
@@ -689,7 +691,7 @@ class Row(Operation):
     variable = ("name",)
 
     @classmethod
-    def draw(cls, choose: Choices, grid: Grid) -> Self:
+    def generate(cls, choose: Choices, grid: Grid) -> Self:
         size = len(grid.ranks)
         rows = (len(example(0, size)),) * size
         return cls(Grid((size,), (True,)), rows, choose.one_of(list(OPERATIONS)))

@@ -24,7 +24,7 @@ from collectives.testing import simulate
 from .operations import SameLoss
 from .program import Call, Checkpoint, Grad, Limit, Program, Statement, Trace, Wait, flattened
 from .ranks import run_on_rank
-from .reference import run_in_one_process
+from .reference import run_single_process
 
 # All that may be wrong in silence. Each text begins an entry of "Wrong results without an error"
 # in docs/troubleshooting.md.
@@ -41,7 +41,7 @@ _THRESHOLDS = {"direct": {}, "ring": {"MAX_DIRECT_BYTES": 0}, "doubling": {"MAX_
 
 def check_simulated(program: Program) -> str:
     """Run a program on simulated ranks, and return its outcome, or raise if that is not allowed."""
-    expected = run_in_one_process(program)
+    expected = run_single_process(program)
     with _settings(program) as caught:
         try:
             found = simulate(program.size, run_on_rank, program, seed=program.schedule)
@@ -87,7 +87,7 @@ def check_on_real_rank(programs: Sequence[Program]) -> None:
             if host_group is not None:
                 dist.all_gather_object(found, found[0], host_group)
             assert not caught, caught[0].message
-            difference = next(_differences(program, found, run_in_one_process(program)), None)
+            difference = next(_differences(program, found, run_single_process(program)), None)
             assert difference is None, difference
         except Exception as error:  # noqa: PERF203 - The error names the program.
             raise AssertionError(f"this program has failed:\n{program}\n\n{program!r}") from error

@@ -61,7 +61,7 @@ class Compute:
         return f"{self.target} = {_by_rank(self.expressions)}"
 
 
-class Form(NamedTuple):
+class InputForm(NamedTuple):
     """How the variables of a call become its tensors.
 
     Args:
@@ -103,7 +103,7 @@ class Call:
     api: str
     operation: Operation
     inputs: Names
-    form: Form
+    form: InputForm
     kept: Names
     no_grad: Ranks
     async_op: Ranks
@@ -271,8 +271,8 @@ class Program:
         leaves = {}
         for name in LEAVES:
             seed = 0 if self.uses_ddp and name in PARAMETERS else rank
-            is_trained = rank not in self.frozen.get(name, ())
-            leaves[name] = make_leaf(name, seed, device, is_trained=is_trained)
+            requires_grad = rank not in self.frozen.get(name, ())
+            leaves[name] = make_leaf(name, seed, device, requires_grad=requires_grad)
         return leaves
 
     def __str__(self) -> str:

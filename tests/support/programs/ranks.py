@@ -91,10 +91,10 @@ class _OneRank(nn.Module):
             self.trace.add_gradient(name, where, leaf.grad)
         if not accumulates:
             for name, leaf in self.leaves.items():
-                self.hold(f"the gradient of {name} in {where}", leaf.grad)
+                self.retain(f"the gradient of {name} in {where}", leaf.grad)
             local.update(self.leaves.values())
 
-    def hold(self, name: str, tensor: Tensor | None) -> None:
+    def retain(self, name: str, tensor: Tensor | None) -> None:
         """Keep a tensor until the end. Other programs let its memory be freed and used again."""
         if self.program.rereads and tensor is not None:
             self.held.append((name, tensor.detach(), tensor.detach().clone()))
@@ -161,7 +161,7 @@ class _OneRank(nn.Module):
                     results = [local.change_in_place(y) for y in results]
                 if operation.has_new_results():
                     for y in results:
-                        self.hold(f"a result for {target}", y)
+                        self.retain(f"a result for {target}", y)
                 kept = results[local.KEPT[call.kept[self.rank]]]
                 targets[target] = local.merge(kept, self.rank, self.device)
             return targets
@@ -195,11 +195,11 @@ class _OneRank(nn.Module):
     def grad(
         self, grad: Callable[..., Any], loss: Tensor, inputs: Variables, where: str
     ) -> Sequence[Tensor | None]:
-        trained = {name: x for name, x in inputs.items() if x.requires_grad}
-        gradients: Sequence[Tensor | None] = grad(loss, list(trained.values()))
-        for name, gradient in zip(trained, gradients, strict=True):
+        with_grad = {name: x for name, x in inputs.items() if x.requires_grad}
+        gradients: Sequence[Tensor | None] = grad(loss, list(with_grad.values()))
+        for name, gradient in zip(with_grad, gradients, strict=True):
             self.trace.add_gradient(name, where, gradient)
-            self.hold(f"the gradient of {name} in {where}", gradient)
+            self.retain(f"the gradient of {name} in {where}", gradient)
         return gradients
 
 

@@ -16,7 +16,7 @@ from .program import GRAD_INPUTS, Call, Compute, Grad, Join, Program, Statement,
 CPU = torch.device("cpu")
 
 
-def run_in_one_process(program: Program) -> list[Trace]:
+def run_single_process(program: Program) -> list[Trace]:
     return _AllRanks(program).run()
 
 

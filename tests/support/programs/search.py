@@ -35,6 +35,6 @@ def search(
 
 def sample(programs: st.SearchStrategy[Program], count: int, seed: int) -> list[Program]:
     """Return programs for real ranks, which cannot go on after an error, and so cannot shrink."""
-    drawn: list[Program] = []
-    search(programs, drawn.append, count, seed)
-    return drawn
+    generated: list[Program] = []
+    search(programs, generated.append, count, seed)
+    return generated
