@@ -1,1 +1,7 @@
-"""The implementation of ``python -m collectives doctor``."""
+"""Implements ``python -m collectives doctor``.
+
+``doctor``        runs the checks on every rank, and prints the report
+``reachability``  tests whether the ranks can connect to each other's addresses
+``training``      trains a small model, and compares its gradients with a single process
+``finding``       defines the result of a check
+"""

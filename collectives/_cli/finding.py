@@ -1,4 +1,4 @@
-"""The result of one of the doctor's checks."""
+"""Defines the result of one of the doctor's checks."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 
 class Finding(NamedTuple):
-    """A diagnostic message with its remedy. With ``problem=False``, it is only a warning."""
+    """A diagnostic message with a hint. With ``problem=False``, it is only a warning."""
 
     message: str
     hint: str

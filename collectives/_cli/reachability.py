@@ -1,7 +1,8 @@
-"""The doctor's test of whether each rank can be reached at the address that gloo would use.
+"""Tests whether each rank can be reached at the address that gloo would use.
 
 A rank listens on that address and on its other ones, and its peers connect to all of them. If only
-another address can be reached, the remedy is its interface. If none can, it is the firewall.
+another address can be reached, the fix is to use its interface. If none can, the cause is
+probably a firewall.
 """
 
 from __future__ import annotations
@@ -36,21 +37,21 @@ class Network(NamedTuple):
     """Where a rank listens.
 
     Args:
-        host: The :func:`~collectives._network.transports.nics.network_identity` of the rank.
+        node: The :func:`~collectives._network.transports.nics.network_identity` of the rank.
         used: The listener on the address that gloo would use, if that is known.
         origin: Why gloo would use that address.
         alternatives: The listeners on other addresses, with the most promising one first.
         ports: The range from which the system chooses gloo's ports.
     """
 
-    host: str
+    node: str
     used: Listener | None
     origin: str
     alternatives: list[Listener]
     ports: str
 
 
-class Attempt(NamedTuple):
+class ConnectionAttempt(NamedTuple):
     """The result of connecting to one peer.
 
     Args:
@@ -76,9 +77,9 @@ def explain_default_address() -> tuple[str | None, str]:
 
 
 def start_listening(
-    address: str | None, origin: str, store: Store, sockets: ExitStack, *, is_one_host: bool
+    address: str | None, origin: str, store: Store, sockets: ExitStack, *, is_single_node: bool
 ) -> Network:
-    """Listen on gloo's address until ``sockets`` is closed. Between hosts, also use the others."""
+    """Listen on gloo's address until ``sockets`` is closed. Between nodes, also use the others."""
     names = interface_names()
 
     def listen(addresses: list[str]) -> list[Listener]:
@@ -94,11 +95,11 @@ def start_listening(
         if listeners:
             used = listeners[0]
     others = []
-    if not is_one_host:
+    if not is_single_node:
         selectable = _first_addresses(names) - {address}
         others = [x.address for x in external_addresses(store) if x.address in selectable]
     return Network(
-        host=nics.network_identity(),
+        node=nics.network_identity(),
         used=used,
         origin=origin,
         alternatives=listen(others[:_MAX_ALTERNATIVES]),
@@ -107,7 +108,7 @@ def start_listening(
 
 
 def interface_names() -> dict[str, str]:
-    """Map each address of this host to the name of its interface."""
+    """Map each address of this node to the name of its interface."""
     return {entry.address: entry.interface for entry in nics.list_addresses()}
 
 
@@ -132,11 +133,13 @@ def peers_that_try(rank: int, size: int) -> list[int]:
     return [(rank - distance) % size for distance in distances]
 
 
-def try_peers(own: Network, peers: Mapping[int, Network], timeout: float) -> list[Attempt]:
+def try_peers(
+    local: Network, peers: Mapping[int, Network], timeout: float
+) -> list[ConnectionAttempt]:
     """Connect to the listeners of ``peers``, within ``timeout`` seconds."""
     endpoints = []
     for network in peers.values():
-        if network.used is not None and network.host != own.host:
+        if network.used is not None and network.node != local.node:
             listeners = [network.used, *network.alternatives]
             endpoints += [listener.endpoint for listener in listeners]
     failures = nics.probe(endpoints, timeout)
@@ -146,12 +149,12 @@ def try_peers(own: Network, peers: Mapping[int, Network], timeout: float) -> lis
         if network.used is None:
             continue
         endpoint = network.used.endpoint
-        if network.host == own.host:
+        if network.node == local.node:
             failure = try_connecting(endpoint.address, endpoint.port, timeout=1.0)
         else:
             failure = failures.get(endpoint, "")
         reachable = [x.interface for x in network.alternatives if x.endpoint not in failures]
-        attempts.append(Attempt(rank, failure, reachable))
+        attempts.append(ConnectionAttempt(rank, failure, reachable))
     return attempts
 
 
@@ -184,7 +187,7 @@ def wait_for_store(host: str, port: int, timeout: float) -> Finding | None:
         time.sleep(0.1)
 
 
-def explain(network: Network, attempts: Mapping[int, Attempt]) -> Iterator[Finding]:
+def explain(network: Network, attempts: Mapping[int, ConnectionAttempt]) -> Iterator[Finding]:
     """Explain why peers could not reach a rank. ``attempts`` maps each of them to its result.
 
     The messages leave out the rank's own address, so that ranks with one cause share one finding.
@@ -242,7 +245,7 @@ def check_families(networks: Mapping[int, Network]) -> Iterator[Finding]:
         )
 
 
-def _working_interface(network: Network, attempts: Mapping[int, Attempt]) -> str | None:
+def _working_interface(network: Network, attempts: Mapping[int, ConnectionAttempt]) -> str | None:
     """Return the first other interface of a rank that all of its peers have reached."""
     for listener in network.alternatives:
         name = listener.interface

@@ -1,7 +1,7 @@
-"""The small job with which the doctor checks the user's devices.
+"""Runs the small training job that the doctor uses to check the user's devices.
 
 Each check takes an Exchange on a ring of all ranks. It returns a line for the report, or raises.
-``collectives.testing.gradcheck`` cannot serve here, because it starts its own ranks on CPUs.
+``collectives.testing.gradcheck`` can't be used here, because it starts its own ranks on CPUs.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from ..nn import ClipLoss
 
 _STEPS = 3  # DDP rebuilds its buckets in the second step, and calls are cached after the first.
 _WIDTH = 8
-# The rows of all ranks together take 2 MiB, so a job with few ranks also tests large messages.
+# The global batch takes 2 MiB, so a job with few ranks also tests large messages.
 _LARGE_BATCH = 2**15
 _TOLERANCE = 1e-9  # The job runs in float64, to which TF32 does not apply.
 _TIMED_CALLS = 20
@@ -38,8 +38,8 @@ def _exchange(ring: Exchange, x: Tensor) -> Tensor:
     return (x * (from_left - 2 * from_right)).sum()
 
 
-def _exchange_alone(parts: list[Tensor]) -> Tensor:
-    x = torch.stack(parts)
+def _exchange_reference(chunks: list[Tensor]) -> Tensor:
+    x = torch.stack(chunks)
     return (x * (x.cos().roll(1, 0) - 2 * x.sin().roll(-1, 0))).sum()
 
 
@@ -48,8 +48,8 @@ def _all_gather(ring: Exchange, x: Tensor) -> Tensor:
     return (x @ keys.T).logsumexp(1).sum()
 
 
-def _all_gather_alone(parts: list[Tensor]) -> Tensor:
-    x = torch.cat(parts)
+def _all_gather_reference(chunks: list[Tensor]) -> Tensor:
+    x = torch.cat(chunks)
     return (x @ x.cumsum(0).T).logsumexp(1).sum()
 
 
@@ -59,8 +59,8 @@ def _shift(ring: Exchange, x: Tensor) -> Tensor:
     return (weights * pending.wait()).sum()
 
 
-def _shift_alone(parts: list[Tensor]) -> Tensor:
-    x = torch.stack(parts)
+def _shift_reference(chunks: list[Tensor]) -> Tensor:
+    x = torch.stack(chunks)
     return (x.cos() * x.roll(1, 0)).sum()
 
 
@@ -69,39 +69,39 @@ def _clip(ring: Exchange, x: Tensor) -> Tensor:
     return loss
 
 
-def _clip_alone(parts: list[Tensor]) -> Tensor:
-    x = torch.cat(parts)
+def _clip_reference(chunks: list[Tensor]) -> Tensor:
+    x = torch.cat(chunks)
     logits = x @ x.cos().T
     targets = torch.arange(len(x))
-    return len(parts) * (cross_entropy(logits, targets) + cross_entropy(logits.T, targets)) / 2
+    return len(chunks) * (cross_entropy(logits, targets) + cross_entropy(logits.T, targets)) / 2
 
 
 # ---- checks --------------------------------------------------------------------------------------
 
 
 def check_gradients(
-    own_loss: Callable[[Exchange, Tensor], Tensor],
+    local_loss: Callable[[Exchange, Tensor], Tensor],
     summed_loss: Callable[[list[Tensor]], Tensor],
     ring: Exchange,
     *,
     is_uneven: bool = False,
 ) -> str:
-    """Train a layer under DDP, and compare the gradient of each step with one CPU process."""
+    """Train a layer under DDP, and compare the gradient of each step with a single CPU process."""
     layer = nn.Linear(_WIDTH, _WIDTH, bias=False, device=ring.device, dtype=torch.float64)
     model = DistributedDataParallel(layer)
     optimizer = torch.optim.SGD(model.parameters(), lr=1e-5)
     sizes = [_LARGE_BATCH // ring.size + 1] * ring.size
-    if is_uneven:  # These losses compare all pairs of rows, so their batches are small.
+    if is_uneven:  # These losses compare all pairs of samples, so their batches are small.
         sizes = [2 + rank % 3 for rank in range(ring.size)]
-    generator = torch.Generator().manual_seed(0)  # Every rank draws the batches of all ranks.
+    generator = torch.Generator().manual_seed(0)  # Every rank generates the batches of all ranks.
     errors = []
     for step in range(1, _STEPS + 1):
-        # In float32, hosts with different CPUs could round the draws by more than the tolerance.
+        # In float32, nodes with different CPUs could round the samples by more than the tolerance.
         samples = torch.randn(sum(sizes), _WIDTH, generator=generator, dtype=torch.float64)
         batches = samples.split(sizes)
         optimizer.zero_grad()
         features = model(batches[ring.rank].to(ring.device))
-        ring.join(own_loss(ring, features)).backward()
+        ring.join(local_loss(ring, features)).backward()
 
         weight = layer.weight.detach().cpu().requires_grad_()
         mean_loss = summed_loss([linear(batch, weight) for batch in batches]) / ring.size
@@ -124,9 +124,9 @@ def compare_speed(ring: Exchange) -> str:
     x = torch.ones(1, device=ring.device)
 
     def gather_with_torch() -> Tensor:
-        parts = [torch.empty_like(x) for _ in range(ring.size)]
-        dist.all_gather(parts, x)
-        return torch.cat(parts)
+        chunks = [torch.empty_like(x) for _ in range(ring.size)]
+        dist.all_gather(chunks, x)
+        return torch.cat(chunks)
 
     ours = _time(partial(ring.all_gather, x))
     theirs = _time(gather_with_torch)
@@ -153,9 +153,11 @@ def _time(call: Callable[[], Tensor]) -> float:
 
 
 CHECKS: dict[str, Callable[[Exchange], str]] = {
-    "neighbor exchange": partial(check_gradients, _exchange, _exchange_alone),
-    "uneven all_gather": partial(check_gradients, _all_gather, _all_gather_alone, is_uneven=True),
-    "asynchronous shift": partial(check_gradients, _shift, _shift_alone),
-    "ClipLoss": partial(check_gradients, _clip, _clip_alone, is_uneven=True),
+    "neighbor exchange": partial(check_gradients, _exchange, _exchange_reference),
+    "uneven all_gather": partial(
+        check_gradients, _all_gather, _all_gather_reference, is_uneven=True
+    ),
+    "asynchronous shift": partial(check_gradients, _shift, _shift_reference),
+    "ClipLoss": partial(check_gradients, _clip, _clip_reference, is_uneven=True),
     "speed": compare_speed,
 }

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 import torch
 
-from .._network.transports.device import current_stream, take_over_from
+from .._network.transports.device import current_stream, wait_for_stream
 from .._utils.capture import is_capturing
 from .._utils.reporting import rank_error
 from .request import Request, exclusively
@@ -130,7 +130,7 @@ class AsyncRequest(Request):
             if self.handshake.due or self._has_failed:
                 communicator.verify_latest()  # Only the latest exchange can be unverified.
             buffers = [x.tensor for x in self._payloads.messages] if self._payloads else []
-            take_over_from(self._stream, [*self.results, *self._inputs, *buffers])
+            wait_for_stream(self._stream, [*self.results, *self._inputs, *buffers])
             if not self._is_finished:
                 with torch.inference_mode():  # The results may be inference tensors.
                     self.resume(self.finish)

@@ -112,6 +112,6 @@ class Payloads:
         self._handshake.receive_after_failure()
         messages = [x for x in self.messages if x.peer in self._handshake.received_bits]
         if messages:
-            post = partial(self._transport.post_last, messages, self._call.plan.ranks)
+            post = partial(self._transport.post_after_failure, messages, self._call.plan.ranks)
             with suppress(RuntimeError):
                 self._call_transport(post, time.monotonic() + _LAST_POST_TIMEOUT)

@@ -1,18 +1,19 @@
-"""Finds out which rank a stalled exchange is waiting for, and carries failures between peers.
+"""Probes peers to find the rank that is stalling an exchange, and notifies them of failures.
 
-A rank that has waited for a few seconds asks its peer, over their own connection, who is holding
-things up. A thread of the peer answers, whatever the peer is doing. If the peer is waiting too, it
-passes on the answer that it has got. So the name of the *straggler* travels back along the chain::
+A rank that has waited for a few seconds sends its peer a *status probe* over their connection. A
+background thread on the peer sends a *status reply*, whatever the peer is doing. If the peer is
+waiting too, it passes on the reply to its own probe. That way, the name of the *straggler* is sent
+back along the chain::
 
-    rank 0  --asks-->  rank 1  --asks-->  rank 2, which does not answer
+    rank 0  --probes-->  rank 1  --probes-->  rank 2, which doesn't reply
             <-- "rank 1 cannot reach rank 2"
 
-This is how a rank that is slow or elsewhere differs from one that cannot be reached. The answers
-choose the words of a warning or of a timeout. They never end a wait, because a healthy rank is
-silent too while it holds the GIL or is suspended.
+This distinguishes a rank that is slow or elsewhere from one that is unreachable. Replies only
+affect the wording of a warning or a timeout. A missing reply never ends a wait, because a healthy
+rank is also unresponsive while it holds the GIL or is suspended.
 
-A notice carries the cause of a failure, or the reason why its sender has left, and thus explains a
-closed connection without the store (see ``_network/transports/links.py``).
+An *exit message* contains the cause of a failure, or the reason why its sender exited. It explains
+a closed connection without using the store (see ``_network/transports/links.py``).
 """
 
 from __future__ import annotations
@@ -27,13 +28,13 @@ from typing import TYPE_CHECKING, Literal, NamedTuple
 from .._protocol.diagnosis import LONGER_TIMEOUT, hint_for_missing_rank
 from .._protocol.records import encode, parse, shorten
 from .._protocol.transport import ConnectionLostError, TransportTimeoutError
-from .._runtime.settings import silent_seconds, stall_seconds
-from .._runtime.timeouts import patience, start_daemon
+from .._runtime.settings import probe_delay_seconds, stall_seconds
+from .._runtime.timeouts import reply_timeout, start_daemon
 from .._utils import reporting
 from .._utils.call_site import locate
 from ..errors import MalformedRecord
 from .progress import Cause, ExitReason, Status
-from .transports.links import MAX_HEARTBEAT_BYTES, MAX_NOTICE_BYTES
+from .transports.links import MAX_EXIT_MESSAGE_BYTES, MAX_STATUS_MESSAGE_BYTES
 from .watchdog import poll_interval
 
 if TYPE_CHECKING:
@@ -45,24 +46,24 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger("collectives")
 
-_QUESTION = b""
+_PROBE = b""
 _RECORD_OVERHEAD_BYTES = 256  # A record needs less than this besides its one long text.
 _MAX_CPU_SHARE = 0.005  # The share of a core that polling should use.
 
 # All durations are in seconds.
 _POLL_INTERVAL = 0.05
 _MAX_POLL_INTERVAL = 0.25
-_MIN_QUESTION_INTERVAL = 0.2
+_MIN_PROBE_INTERVAL = 0.2
 # The first wait that is this long is logged. A rank may be slow in every epoch, so each further
 # warning about a straggler in the same state needs a wait that is longer by the factor.
 WARN_AFTER = 10.0
 _WARN_FACTOR = 10
-# On an overloaded node, answers are often late. A rank must stay silent this long to be logged.
+# On an overloaded node, replies are often late. A rank must be unresponsive this long to be logged.
 _MIN_UNREACHABLE = 3.0
-# A rank that leaves without a failure assumes that a message has been delivered after this long.
+# A rank that exits without a failure assumes that a message has been delivered after this long.
 _DELIVERY_TIMEOUT = 10.0
 # A failing rank waits at most this long for a peer, so that it ends within 3 s of its timeout.
-_MAX_DELAY_OF_A_FAILURE = 1.6
+_MAX_FAILURE_DELAY = 1.6
 
 
 class Straggler(NamedTuple):
@@ -73,29 +74,31 @@ class Straggler(NamedTuple):
             another.
         rank: The straggler's rank.
         text: A clause that describes the state, for messages.
-        asker: If the straggler is unreachable, the rank that it does not answer.
-        is_lost: Whether its host may be gone. Otherwise it is only frozen, as by holding the GIL.
+        prober: If the straggler is unreachable, the rank whose probe it hasn't replied to.
+        is_lost: Whether its node may be gone. Otherwise it is only frozen, as by holding the GIL.
     """
 
-    state: Literal["unreachable", "left", "signaled", "elsewhere", "waiting", "held up", "unknown"]
+    state: Literal[
+        "unreachable", "exited", "signaled", "elsewhere", "waiting", "held up", "unknown"
+    ]
     rank: int
     text: str
-    asker: int | None = None
+    prober: int | None = None
     is_lost: bool = False
 
     @property
     def broken_link(self) -> tuple[int, int] | None:
-        """The asker and the rank, if it is unreachable."""
-        if self.asker is None:
+        """The prober and the rank, if it is unreachable."""
+        if self.prober is None:
             return None
-        return self.asker, self.rank
+        return self.prober, self.rank
 
     @classmethod
     def from_status(cls, rank: int, status: Status) -> Straggler:
         """Describe a rank by its own status."""
         if status.exit_reason:
             text = f"rank {rank} {status.exit_reason}"
-            return cls("left", rank, text)
+            return cls("exited", rank, text)
         if status.signal:
             text = f"rank {rank} has received {status.signal}, and its handler may be blocked"
             return cls("signaled", rank, text)
@@ -109,30 +112,30 @@ class Straggler(NamedTuple):
         return cls("elsewhere", rank, text)
 
 
-class Notice(NamedTuple):
+class ExitMessage(NamedTuple):
     """The last message of a rank to its peers.
 
     Args:
         cause: Why the group has failed, or ``None`` if it has not.
-        exit_reason: Otherwise, why the rank has left.
+        exit_reason: Otherwise, why the rank exited.
     """
 
     cause: Cause | None
     exit_reason: ExitReason | None = None
 
 
-class _Answer(NamedTuple):
-    """What a peer has said, and the ``time.monotonic()`` value at which it was asked."""
+class _Reply(NamedTuple):
+    """A peer's status reply, and the ``time.monotonic()`` value at which it was probed."""
 
     straggler: Straggler
-    asked: float
+    probed_at: float
 
 
-class Heartbeat:
-    """Asks and answers on behalf of one connection, on a thread that never blocks.
+class StatusProbe:
+    """Sends and replies to one connection's status probes, on a thread that never blocks.
 
     Args:
-        host: The transport. Until it is open, there is no one to ask.
+        host: The transport. Until it is open, there is no one to probe.
         progress: The progress of this rank.
         watchdog: The source of what the store knows.
         on_failure: Called by :meth:`poll` with a cause from a peer, to end this rank's wait.
@@ -151,10 +154,10 @@ class Heartbeat:
         self._watchdog = watchdog
         self._on_failure = on_failure
         self._lock = host.links.lock
-        self._open_questions: dict[int, float] = {}  # When each was asked, by peer.
-        self._answers: dict[int, _Answer] = {}
+        self._pending_probes: dict[int, float] = {}  # When each was sent, by peer.
+        self._replies: dict[int, _Reply] = {}
         self._round_trips: dict[int, list[float]] = {}  # The two shortest, by peer.
-        self._notices: dict[int, Notice] = {}
+        self._exit_messages: dict[int, ExitMessage] = {}
         self._received_cause: Cause | None = None
         self._notified_at: float | None = None
         self._last_reachable = 0.0  # The last poll at which no rank seemed to be unreachable.
@@ -165,7 +168,7 @@ class Heartbeat:
     def start(self) -> None:
         """Poll on a thread."""
 
-        def beat() -> None:
+        def poll_loop() -> None:
             interval = _POLL_INTERVAL
             while not self._stopped.wait(min(interval, stall_seconds() / 4)):
                 start = time.thread_time()
@@ -175,7 +178,7 @@ class Heartbeat:
                 interval = min(max(_POLL_INTERVAL, affordable), _MAX_POLL_INTERVAL)
 
         _running.add(self)
-        start_daemon(beat, "collectives-heartbeat")
+        start_daemon(poll_loop, "collectives-status-probe")
 
     def stop(self) -> None:
         """Let the thread end."""
@@ -183,10 +186,10 @@ class Heartbeat:
         _running.discard(self)
 
     def poll(self, now: float) -> None:
-        """Answer the peers and, if this rank has stalled, ask the one that it waits for."""
+        """Reply to probes and, if this rank has stalled, probe the peer that it's waiting for."""
         cause = self.received_cause()
         wait = self._progress.wait
-        straggler = self._exchange_heartbeats(wait, now)
+        straggler = self._process_probes(wait, now)
         self._straggler = straggler
         self._progress.broken_link = None if straggler is None else straggler.broken_link
         if self._progress.broken_link is None:
@@ -202,86 +205,86 @@ class Heartbeat:
         elif straggler is not None:
             self._warn(wait, straggler, now)
 
-    # ---- questions and answers -------------------------------------------------------------------
+    # ---- probes and replies ----------------------------------------------------------------------
 
-    def _exchange_heartbeats(self, wait: Wait | None, now: float) -> Straggler | None:
-        """Receive, answer and ask, and return what is then known about the wait."""
+    def _process_probes(self, wait: Wait | None, now: float) -> Straggler | None:
+        """Receive, reply to and send probes. Return the wait's straggler, if it's known."""
         with self._lock:
-            self._receive_heartbeats(wait, now)
+            self._receive_status_messages(wait, now)
             if wait is None:
                 return None
             # A short timeout would otherwise expire before anything is known.
-            first_question = min(silent_seconds(), wait.timeout / 4)
+            probe_delay = min(probe_delay_seconds(), wait.timeout / 4)
             waited = now - wait.since
-            if waited > first_question:
+            if waited > probe_delay:
                 # The streams of the others may wait too, so their watchdogs must wake up.
-                for peer in (wait.peer, *self._progress.held_back(wait)):
-                    self._ask(peer, wait, now)
+                for peer in (wait.peer, *self._progress.blocked_peers(wait)):
+                    self._send_probe(peer, wait, now)
             return self._find_straggler(wait, now)
 
-    def _ask(self, peer: int | None, wait: Wait, now: float) -> None:
-        """Send a question to a peer, unless one is open or the last answer is recent."""
-        if peer is None or peer in self._open_questions:
+    def _send_probe(self, peer: int | None, wait: Wait, now: float) -> None:
+        """Probe a peer, unless a probe is pending or its last reply is recent."""
+        if peer is None or peer in self._pending_probes:
             return
-        answer = self._answer_of(peer, wait)
+        reply = self._latest_reply(peer, wait)
         waited = now - wait.since
-        interval = max(_MIN_QUESTION_INTERVAL, poll_interval(waited))
-        if answer is not None and now < answer.asked + interval:
+        interval = max(_MIN_PROBE_INTERVAL, poll_interval(waited))
+        if reply is not None and now < reply.probed_at + interval:
             return
-        was_sent = self._host.links.send_heartbeat(peer, _QUESTION)
+        was_sent = self._host.links.send_status_message(peer, _PROBE)
         if was_sent:
-            self._open_questions[peer] = now
+            self._pending_probes[peer] = now
 
-    def _receive_heartbeats(self, wait: Wait | None, now: float) -> None:
-        for peer, data in self._host.links.receive_heartbeats():
-            if data == _QUESTION:
-                self._watchdog.note_question()
-                self._send_answer(peer, wait, now)
-            elif peer in self._open_questions:
-                self._record_answer(peer, data, now)
+    def _receive_status_messages(self, wait: Wait | None, now: float) -> None:
+        for peer, data in self._host.links.receive_status_messages():
+            if data == _PROBE:
+                self._watchdog.record_probe()
+                self._send_reply(peer, wait, now)
+            elif peer in self._pending_probes:
+                self._record_reply(peer, data, now)
 
-    def _send_answer(self, peer: int, wait: Wait | None, now: float) -> None:
+    def _send_reply(self, peer: int, wait: Wait | None, now: float) -> None:
         straggler = self._describe_self(wait, now)
-        text = shorten(straggler.text, MAX_HEARTBEAT_BYTES - _RECORD_OVERHEAD_BYTES)
-        answer = straggler._replace(text=text)
-        self._host.links.send_heartbeat(peer, encode(answer))
+        text = shorten(straggler.text, MAX_STATUS_MESSAGE_BYTES - _RECORD_OVERHEAD_BYTES)
+        reply = straggler._replace(text=text)
+        self._host.links.send_status_message(peer, encode(reply))
 
-    def _record_answer(self, peer: int, data: bytes, now: float) -> None:
-        asked = self._open_questions.pop(peer)
-        straggler = _parse_answer(peer, data)
-        self._answers[peer] = _Answer(straggler, asked)
+    def _record_reply(self, peer: int, data: bytes, now: float) -> None:
+        probed_at = self._pending_probes.pop(peer)
+        straggler = _parse_reply(peer, data)
+        self._replies[peer] = _Reply(straggler, probed_at)
 
-        round_trip = now - asked
+        round_trip = now - probed_at
         earlier = self._round_trips.get(peer, [])
         samples = sorted([round_trip, *earlier])
         self._round_trips[peer] = samples[:2]
 
     def _describe_self(self, wait: Wait | None, now: float) -> Straggler:
-        """Return the answer to a peer: the straggler of this rank's own wait, or else this rank."""
+        """Return the reply to a probe: the straggler of this rank's own wait, or else this rank."""
         status = self._progress.status(wait)
-        own = Straggler.from_status(self._rank, status)
-        if own.state == "left":
-            return own
+        local = Straggler.from_status(self._rank, status)
+        if local.state == "exited":
+            return local
         if wait is None:
-            return self._find_in_other_groups() or self._add_location(own)
-        further = self._find_straggler(wait, now)
-        if further is None or further.state == "unknown":
-            return own
-        if further.rank == self._rank and further.state != "unreachable":
-            return own  # An old answer of this rank has come back around a cycle.
+            return self._find_in_other_groups() or self._add_location(local)
+        downstream = self._find_straggler(wait, now)
+        if downstream is None or downstream.state == "unknown":
+            return local
+        if downstream.rank == self._rank and downstream.state != "unreachable":
+            return local  # An old reply from this rank has come back around a cycle.
         # If a signal handler blocks during a wait, this rank still seems to wait after the message
         # has arrived. Its peers then appear to form a cycle, but the handler is the real cause.
-        if own.state == "signaled" and further.state == "waiting":
-            return own
-        return further
+        if local.state == "signaled" and downstream.state == "waiting":
+            return local
+        return downstream
 
-    def _add_location(self, own: Straggler) -> Straggler:
+    def _add_location(self, local: Straggler) -> Straggler:
         """Add to the description of this rank where the thread that makes its calls is."""
         thread = self._progress.thread
         location = "" if thread is None else locate(thread)
         if not location:
-            return own
-        return own._replace(text=f"{own.text}. Rank {self._rank} is now {location}")
+            return local
+        return local._replace(text=f"{local.text}. Rank {self._rank} is now {location}")
 
     def _find_in_other_groups(self) -> Straggler | None:
         """Describe this rank if it waits for a lost one in another process group."""
@@ -294,50 +297,50 @@ class Heartbeat:
                 return Straggler("held up", self._rank, text, is_lost=found.is_lost)
         return None
 
-    def _answer_of(self, peer: int, wait: Wait) -> _Answer | None:
-        """Return a peer's latest answer, unless it is about an earlier wait."""
-        answer = self._answers.get(peer)
-        if answer is None or answer.asked < wait.since:
+    def _latest_reply(self, peer: int, wait: Wait) -> _Reply | None:
+        """Return a peer's latest reply, unless it is about an earlier wait."""
+        reply = self._replies.get(peer)
+        if reply is None or reply.probed_at < wait.since:
             return None
-        return answer
+        return reply
 
-    def _patience(self, peer: int) -> float:
-        """Return the seconds after which an answer of ``peer`` is overdue."""
+    def _reply_timeout(self, peer: int) -> float:
+        """Return the seconds after which a reply from ``peer`` is overdue."""
         samples = self._round_trips.get(peer, [])
-        if len(samples) < 2:  # A single answer may have been late for another reason.
-            return patience(self._watchdog.health.round_trip)
-        return patience(samples[0])
+        if len(samples) < 2:  # A single reply may have been late for another reason.
+            return reply_timeout(self._watchdog.health.round_trip)
+        return reply_timeout(samples[0])
 
-    def _delay_of_a_failure(self, peer: int) -> float:
+    def _failure_delay(self, peer: int) -> float:
         """Return the seconds for which a failing rank waits for a message from ``peer``."""
-        return min(self._patience(peer), _MAX_DELAY_OF_A_FAILURE)
+        return min(self._reply_timeout(peer), _MAX_FAILURE_DELAY)
 
     def _find_straggler(self, wait: Wait, now: float) -> Straggler | None:
-        """Return what is known about a wait, or ``None`` while the first answer may still come."""
+        """Return what is known about a wait, or ``None`` while the first reply may still come."""
         peer = wait.peer
         if peer is None:
             return Straggler("unknown", self._rank, "the ranks are connecting")
-        asked = self._asked_at(peer, wait)
-        silence = 0.0 if asked is None else now - asked
+        probed_at = self._probed_at(peer, wait)
+        unresponsive_for = 0.0 if probed_at is None else now - probed_at
         # In a long wait, a peer that holds the GIL for a moment does not count as lost.
         waited = now - wait.since
-        allowed_silence = max(self._patience(peer), waited / 10)
-        if silence > allowed_silence:
-            return self._describe_silence(wait, silence)
+        limit = max(self._reply_timeout(peer), waited / 10)
+        if unresponsive_for > limit:
+            return self._describe_unresponsive(wait, unresponsive_for)
 
-        answer = self._answer_of(peer, wait)
-        if answer is None:
+        reply = self._latest_reply(peer, wait)
+        if reply is None:
             return None
-        return answer.straggler
+        return reply.straggler
 
-    def _asked_at(self, peer: int, wait: Wait) -> float | None:
+    def _probed_at(self, peer: int, wait: Wait) -> float | None:
         """Return when we sent the probe or connection request that ``peer`` hasn't answered."""
         if wait.is_connecting:
             return wait.since
-        return self._open_questions.get(peer)
+        return self._pending_probes.get(peer)
 
-    def _describe_silence(self, wait: Wait, seconds: float) -> Straggler:
-        """Describe a peer that has not answered, with the status that it has published."""
+    def _describe_unresponsive(self, wait: Wait, seconds: float) -> Straggler:
+        """Describe an unresponsive peer, using the status that it published."""
         peer = wait.peer
         assert peer is not None
         text = f"rank {self._rank} cannot reach rank {peer}"
@@ -347,18 +350,18 @@ class Heartbeat:
             text += ", although both are running, so the network between them is broken or full"
         else:
             text += f", which has not answered for {seconds:.0f} s"
-            if self._watchdog.health.is_silent:
+            if self._watchdog.health.is_unresponsive:
                 text += ", and neither has the store"
-        # The death of a peer on this host would have closed its sockets.
-        is_lost = not self._host.is_on_this_host(peer)
-        return Straggler("unreachable", peer, text, asker=self._rank, is_lost=is_lost)
+        # The death of a peer on this node would have closed its sockets.
+        is_lost = not self._host.is_on_this_node(peer)
+        return Straggler("unreachable", peer, text, prober=self._rank, is_lost=is_lost)
 
     # ---- warnings and failures -------------------------------------------------------------------
 
     def _warn(self, wait: Wait, straggler: Straggler, now: float) -> None:
         """Log a wait that is much longer than the waits that have been logged."""
         waited = now - wait.since
-        threshold = self._warn_after.get(straggler.state, _first_warning(straggler))
+        threshold = self._warn_after.get(straggler.state, _first_warning_delay(straggler))
         if waited <= threshold:
             return
         if straggler.state == "unreachable" and now < self._last_reachable + _MIN_UNREACHABLE:
@@ -366,7 +369,7 @@ class Heartbeat:
         self._warn_after[straggler.state] = _WARN_FACTOR * waited
         if self._host.size - 1 <= reporting.MAX_WARNING_RANKS:
             self._log_wait(wait, straggler, waited)
-        else:  # This needs the store, which must not block the heartbeat.
+        else:  # This needs the store, which must not block the polling thread.
             log = partial(self._log_wait_unless_others_have, wait, straggler, waited)
             start_daemon(log, "collectives-warning")
 
@@ -396,8 +399,8 @@ class Heartbeat:
     def find_cause(self, error: Exception, wait: Wait | None) -> Cause:
         """Return the cause of the error that has ended an exchange of this rank."""
         if isinstance(error, ConnectionLostError):
-            # Over gloo, the peer's notice precedes the close, but a Unix socket can overtake it.
-            self.wait_for_departure(error.peer)
+            # Over gloo, the exit message precedes the close, but a Unix socket can overtake it.
+            self.wait_for_exit(error.peer)
         received = self.received_cause()
         if received:
             return received
@@ -411,7 +414,7 @@ class Heartbeat:
             reason = self._watchdog.read_exit_reason(error.peer)
         if reason:
             status = self._progress.status(wait)._replace(peer=error.peer)
-            return Cause("PeerLost", self._rank, status.describe_abandonment(self._rank, reason))
+            return Cause("PeerLost", self._rank, status.describe_exited_peer(self._rank, reason))
         text = f"rank {error.peer} exited or closed its connection; check its logs"
         return Cause("PeerLost", self._rank, text, is_rank_lost=True)
 
@@ -438,118 +441,120 @@ class Heartbeat:
         while True:
             now = time.monotonic()
             with self._lock:
-                self._receive_heartbeats(wait, now)
-                self._ask(peer, wait, now)
+                self._receive_status_messages(wait, now)
+                self._send_probe(peer, wait, now)
                 straggler = self._find_straggler(wait, now)
-                asked = self._asked_at(peer, wait)
+                probed_at = self._probed_at(peer, wait)
             if straggler is not None:
                 return straggler
-            if asked is None:  # Another thread has closed the transport.
+            if probed_at is None:  # Another thread has closed the transport.
                 return Straggler("unknown", self._rank, "this rank has closed its connections")
-            silence = now - asked
-            if silence > _MAX_DELAY_OF_A_FAILURE:
-                return self._describe_silence(wait, silence)
+            unresponsive_for = now - probed_at
+            if unresponsive_for > _MAX_FAILURE_DELAY:
+                return self._describe_unresponsive(wait, unresponsive_for)
             time.sleep(_POLL_INTERVAL / 5)
 
-    # ---- notices ---------------------------------------------------------------------------------
+    # ---- exit messages ---------------------------------------------------------------------------
 
-    def notify(self, cause: Cause | None) -> None:
-        """Tell all peers why the group has failed or, without a cause, why this rank has left.
+    def send_exit_message(self, cause: Cause | None) -> None:
+        """Tell all peers why the group has failed or, without a cause, why this rank is exiting.
 
         Only the first call has an effect.
         """
         if cause is None:
-            notice = encode(Notice(cause=None, exit_reason=self._progress.exit_reason))
+            exit_message = encode(ExitMessage(cause=None, exit_reason=self._progress.exit_reason))
         else:
-            notice = _encode_cause(cause)
-        self._host.links.send_notices(notice)
+            exit_message = _encode_cause(cause)
+        self._host.links.send_exit_messages(exit_message)
         if self._notified_at is None:
             self._notified_at = time.monotonic()
 
     def wait_for_confirmations(self, peers: Iterable[int], cause: Cause) -> None:
-        """Wait until these peers have confirmed the notice of a failure, or that is overdue."""
+        """After a failure, wait until these peers confirm our exit message or are overdue."""
         assert self._notified_at is not None
         for peer in peers:
             if not self._is_unreachable(peer, cause):
-                deadline = self._notified_at + self._delay_of_a_failure(peer)
-                self._host.links.wait_for_notice(peer, deadline)
+                deadline = self._notified_at + self._failure_delay(peer)
+                self._host.links.wait_for_exit_message(peer, deadline)
 
     def wait_for_delivery(self) -> None:
-        """Wait until all peers have confirmed the notice, without which an exit is a crash.
+        """Wait until all peers confirm our exit message. Without it, an exit looks like a crash.
 
         A peer that has recently been sent data gets more time.
         """
         assert self._notified_at is not None
         for peer in self._host.links.peers:
-            for_notice = self._notified_at + self._patience(peer)
-            for_data = self._host.last_sent.get(peer, -math.inf) + _DELIVERY_TIMEOUT
-            self._host.links.wait_for_notice(peer, deadline=max(for_notice, for_data))
+            message_deadline = self._notified_at + self._reply_timeout(peer)
+            data_deadline = self._host.last_sent.get(peer, -math.inf) + _DELIVERY_TIMEOUT
+            self._host.links.wait_for_exit_message(
+                peer, deadline=max(message_deadline, data_deadline)
+            )
 
-    def wait_for_departure(self, peer: int) -> None:
+    def wait_for_exit(self, peer: int) -> None:
         """Wait briefly for an explanation of why ``peer`` is gone."""
-        deadline = time.monotonic() + self._delay_of_a_failure(peer)
+        deadline = time.monotonic() + self._failure_delay(peer)
         links = self._host.links
-        links.wait_for_notice(peer, deadline)
-        # Without a link there's no notice, but if the peer failed, others will forward its cause.
+        links.wait_for_exit_message(peer, deadline)
+        # Without a link there's no exit message, but other ranks forward a failed peer's cause.
         while links.peers and peer not in links and time.monotonic() < deadline:
             if self.received_cause() is not None:
                 return
             time.sleep(_POLL_INTERVAL)
 
     def _is_unreachable(self, peer: int, cause: Cause) -> bool:
-        """Return whether the broken link of a cause keeps ``peer`` from answering this rank."""
+        """Return whether the broken link of a cause keeps ``peer`` from replying to this rank."""
         if cause.broken_link is None:
             return False
-        asker, silent = cause.broken_link
-        if silent == self._rank:
-            return peer == asker
-        return peer == silent
+        prober, unresponsive = cause.broken_link
+        if unresponsive == self._rank:
+            return peer == prober
+        return peer == unresponsive
 
     def received_cause(self) -> Cause | None:
         """Return the first cause of a failure that a peer sent. A new one is also forwarded."""
         with self._lock:
-            notices = list(self._receive_notices().values())
+            exit_messages = list(self._receive_exit_messages().values())
             for peer, data in self._host.links.receive_causes().items():
-                notices.append(self._parse_notice(peer, data))
-            for notice in notices:
-                if self._received_cause is None and notice.cause is not None:
-                    self._received_cause = notice.cause
-                    self._host.links.forward_cause(_encode_cause(notice.cause))
+                exit_messages.append(self._parse_exit_message(peer, data))
+            for exit_message in exit_messages:
+                if self._received_cause is None and exit_message.cause is not None:
+                    self._received_cause = exit_message.cause
+                    self._host.links.forward_cause(_encode_cause(exit_message.cause))
             return self._received_cause
 
     def exit_reason(self, peer: int) -> ExitReason | None:
-        """Return why a peer has left in an orderly way, if it has said so."""
-        notice = self._receive_notices().get(peer)
-        if notice is None:
+        """Return why a peer exited cleanly, if its exit message has arrived."""
+        exit_message = self._receive_exit_messages().get(peer)
+        if exit_message is None:
             return None
-        return notice.exit_reason
+        return exit_message.exit_reason
 
-    def _receive_notices(self) -> dict[int, Notice]:
+    def _receive_exit_messages(self) -> dict[int, ExitMessage]:
         with self._lock:
-            arrived = self._host.links.confirm_notices()
+            arrived = self._host.links.confirm_exit_messages()
             for peer, data in arrived.items():
-                if peer not in self._notices:
-                    self._notices[peer] = self._parse_notice(peer, data)
-            return dict(self._notices)
+                if peer not in self._exit_messages:
+                    self._exit_messages[peer] = self._parse_exit_message(peer, data)
+            return dict(self._exit_messages)
 
-    def _parse_notice(self, peer: int, data: bytes) -> Notice:
+    def _parse_exit_message(self, peer: int, data: bytes) -> ExitMessage:
         what = f"the notice from rank {peer} to rank {self._rank}"
         try:
-            return parse(Notice, data, what)
+            return parse(ExitMessage, data, what)
         except MalformedRecord as error:
             cause = Cause.from_error(error, self._rank)
-            return Notice(cause)
+            return ExitMessage(cause)
 
 
-_running: set[Heartbeat] = set()  # The heartbeats of all groups of this process.
+_running: set[StatusProbe] = set()  # One for each group in this process.
 
 
 def _encode_cause(cause: Cause) -> bytes:
-    text = shorten(cause.text, MAX_NOTICE_BYTES - _RECORD_OVERHEAD_BYTES)
-    return encode(Notice(cause._replace(text=text)))
+    text = shorten(cause.text, MAX_EXIT_MESSAGE_BYTES - _RECORD_OVERHEAD_BYTES)
+    return encode(ExitMessage(cause._replace(text=text)))
 
 
-def _parse_answer(peer: int, data: bytes) -> Straggler:
+def _parse_reply(peer: int, data: bytes) -> Straggler:
     try:
         return parse(Straggler, data, f"the answer of rank {peer}")
     except MalformedRecord as error:
@@ -557,7 +562,7 @@ def _parse_answer(peer: int, data: bytes) -> Straggler:
         return Straggler("unknown", peer, text)
 
 
-def _first_warning(straggler: Straggler) -> float:
+def _first_warning_delay(straggler: Straggler) -> float:
     """Return the seconds after which the first wait for a straggler in this state is logged."""
     if straggler.state == "signaled":  # The job may have only seconds left.
         return 0.0
@@ -571,7 +576,7 @@ def _hint(wait: Wait, straggler: Straggler) -> str:
     if straggler.state == "unreachable":
         return (
             f"Check whether the host of rank {straggler.rank} is up, and whether the host of rank"
-            f" {straggler.asker} can reach it. A rank is also silent while it is suspended, holds"
+            f" {straggler.prober} can reach it. A rank is also silent while it is suspended, holds"
             " the GIL, or sends a large tensor over a slow link."
         )
     if straggler.state == "held up":
@@ -583,7 +588,7 @@ def _hint(wait: Wait, straggler: Straggler) -> str:
     label = wait.label
     hint = hint_for_missing_rank(label.description, label.moment)
     if label.description.is_backward:
-        # Unless it has left, the peer may just as well be stuck before its backward pass.
+        # Unless it has exited, the peer may just as well be stuck before its backward pass.
         stuck = "Check whether that rank is blocked in a call that only some ranks make."
         # The more likely cause comes first. With unjoined exchanges, that is a missing join.
         hint = f"{hint} {stuck}" if label.moment.unjoined else f"{stuck} {hint}"

@@ -1,12 +1,12 @@
-"""Proves that a stalled exchange can never complete, and shares the first cause of a failure.
+"""Detects stalled exchanges that can never complete, and shares the first cause of a failure.
 
 Envelopes reveal a mismatch between two ranks that address each other. What remains is a rank that
-waits for an envelope that will never be sent, because its peer has left, has closed the Exchange,
+waits for an envelope that will never be sent, because its peer has exited, has closed the Exchange,
 or is itself waiting, in a cycle. Only that peer knows whether it is merely late, so the waiting
 rank asks the peer through these keys of the store:
 
 ``status/<rank>``  What a rank is doing. It is written after a second of waiting.
-``left/<rank>``    Who waits for ``<rank>``, although ``<rank>`` has left or closed an Exchange.
+``left/<rank>``    Who waits for ``<rank>``, although ``<rank>`` has exited or closed an Exchange.
 ``cycle/<rank>``   Who waits for ``<rank>``, in what looks like a cycle.
 ``stream/<rank>``  The latest ranks to hold back a payload for which this rank's stream may wait.
 ``cause``          Why the group has failed. The first rank to write it wins.
@@ -17,12 +17,12 @@ For example, rank 0 waits for rank 1, and rank 1 waits for rank 0:
 1. Both stall, and publish a status that names their peer.
 2. One of them, say rank 0, follows the statuses and arrives back at itself. The statuses may be out
    of date, so it asks for confirmations: it writes 0 to ``cycle/1`` and 1 to ``cycle/0``.
-3. Each rank finds the question under its own key, and checks that it has not sent what the other
+3. Each rank finds the request under its own key, and checks that it has not sent what the other
    rank waits for. It confirms that in the field ``blocks`` of its next status.
 4. Rank 0 sees both confirmations and writes the ``cause``, which ends the waits of both ranks.
 
-A rank that is not waiting may just have a long step, so it leaves the store alone until it has left
-or a peer's heartbeat has asked about it.
+A rank that is not waiting may just have a long step, so it leaves the store alone until it exits
+or receives a status probe from a peer.
 
 No verdict here depends on how long an answer takes. The watchdog's own thread may block in the
 store indefinitely, so other threads use the store only through ``StoreHealth.attempt``.
@@ -47,7 +47,7 @@ from .._protocol.records import (
     write_record_if_unset,
 )
 from .._runtime.settings import stall_seconds
-from .._runtime.timeouts import patience, start_daemon
+from .._runtime.timeouts import reply_timeout, start_daemon
 from .._utils.reporting import RankAndSize, at_rank
 from ..errors import MalformedRecord
 from .progress import Cause, ExitReason, PublishedStatus, Status
@@ -66,7 +66,7 @@ _log = logging.getLogger("collectives")
 
 _READERS = "cause/readers"  # The rendezvous has keys of its own under the same prefix.
 _MAX_HOPS = 64  # The most statuses that a rank follows, and thus the longest cycle that is found.
-_MAX_HOLDERS = 8  # The most ranks that are remembered to hold back payloads from one rank.
+_MAX_PENDING_SENDERS = 8  # Maximum number of entries under each ``stream/<rank>`` key.
 _MAX_LISTED = 8  # The most ranks of a cycle whose exchanges an error shows.
 
 # All durations are in seconds.
@@ -75,16 +75,16 @@ _MAX_POLL_INTERVAL = 2.0
 _READERS_POLL_INTERVAL = 0.02
 
 
-def poll_interval(quiet: float) -> float:
-    """Return the seconds until the next look at a wait that has lasted ``quiet`` seconds.
+def poll_interval(elapsed: float) -> float:
+    """Return the seconds until the next look at a wait that has lasted ``elapsed`` seconds.
 
     The longer a stall lasts, the less likely it is to change, so the load on the store falls.
     """
-    stalled = quiet - stall_seconds()
+    stalled = elapsed - stall_seconds()
     return min(_MAX_POLL_INTERVAL, stalled / 8)
 
 
-class _Holder(NamedTuple):
+class _PendingSender(NamedTuple):
     """A rank that has yet to post the payload of the exchange with this sequence number."""
 
     rank: int
@@ -121,8 +121,8 @@ class Watchdog:
         self._published = Status()
         self._publish_lock = threading.Lock()
         self._activity: object = None  # The exchange and the wait that the last poll saw.
-        self._is_awaited = False  # Whether a peer has asked about this rank during that activity.
-        self._quiet_since = 0.0
+        self._was_probed = False  # Whether a peer has probed this rank during that activity.
+        self._unchanged_since = 0.0
         self._next_poll = 0.0
         self._peer_status: tuple[Wait | None, Status] = None, Status()
         self._has_warned = False
@@ -150,9 +150,9 @@ class Watchdog:
 
     # ---- called by other threads -----------------------------------------------------------------
 
-    def note_question(self) -> None:
+    def record_probe(self) -> None:
         """Take part in proofs from now on, because a peer has stalled."""
-        self._is_awaited = True
+        self._was_probed = True
 
     def share(self, cause: Cause) -> Cause:
         """Publish a cause unless another rank already has, and return the published one."""
@@ -175,7 +175,7 @@ class Watchdog:
         if self._rank != 0:
             return
         # A waiting rank first has to stall, and then needs a few requests.
-        seconds = stall_seconds() + patience(2 * self.health.round_trip)
+        seconds = stall_seconds() + reply_timeout(2 * self.health.round_trip)
         deadline = time.monotonic() + seconds
         while time.monotonic() < deadline:
             readers = self.health.attempt(partial(self._add, _READERS, 0))
@@ -205,19 +205,19 @@ class Watchdog:
         activity = (self._progress.latest, wait)
         if activity != self._activity:
             self._activity = activity
-            self._is_awaited = False
-            self._quiet_since = now if wait is None else wait.since
+            self._was_probed = False
+            self._unchanged_since = now if wait is None else wait.since
             self._next_poll = 0.0
 
-        quiet = now - self._quiet_since
-        is_working = wait is None and not self._is_awaited and not self._progress.exit_reason
-        if is_working or quiet < stall_seconds():
+        elapsed = now - self._unchanged_since
+        is_working = wait is None and not self._was_probed and not self._progress.exit_reason
+        if is_working or elapsed < stall_seconds():
             if self._published.peer is not None:  # The store still shows a wait that is over.
                 self._publish(self._progress.status(wait=None))
             return
         if now < self._next_poll:
             return
-        self._next_poll = now + poll_interval(quiet)
+        self._next_poll = now + poll_interval(elapsed)
 
         cause = self._find_cause(wait)
         # The wait may have ended while this thread was using the store.
@@ -234,19 +234,19 @@ class Watchdog:
             status = self._confirm_cycle(status)
         self._publish(status)
 
-        cause = self._find_abandoned_rank(status)
+        cause = self._find_waiter_after_exit(status)
         if cause is None and wait is not None:
             cause = self._read(Cause, "cause")
             self._check_peer(wait)
         return cause or self._find_cycle(status)
 
-    def _blocked_rank(self, question: str) -> PublishedStatus | None:
+    def _blocked_rank(self, key_prefix: str) -> PublishedStatus | None:
         """Return the rank that has asked, if it waits for something that this one has not sent.
 
         Args:
-            question: The kind of key under which it has asked, "left" or "cycle".
+            key_prefix: The kind of key under which it has asked, "left" or "cycle".
         """
-        rank = self._read(int, f"{question}/{self._rank}")
+        rank = self._read(int, f"{key_prefix}/{self._rank}")
         if rank is None:
             return None
         waiter = self._get_status(rank)
@@ -270,23 +270,23 @@ class Watchdog:
         """
         if wait is None or wait.peer is None:
             return self._add_stream_wait(status)
-        self._announce_held_payloads(wait)
+        self._announce_unposted_payloads(wait)
         return status
 
-    def _announce_held_payloads(self, wait: Wait) -> None:
+    def _announce_unposted_payloads(self, wait: Wait) -> None:
         """Tell the peers of this exchange that its payloads have not been posted."""
-        for peer, number in self._progress.held_back(wait).items():
+        for peer, number in self._progress.blocked_peers(wait).items():
             # Several stalled ranks may write this key. Keep their entries, because only the key's
             # owner knows which of them its stream waits for. If a concurrent update drops an entry,
             # the next poll writes it again.
-            earlier = self._get_holders(peer)
-            others = [holder for holder in earlier if holder.rank != self._rank]
-            holders = [_Holder(self._rank, number), *others]
-            self._write(f"stream/{peer}", holders[:_MAX_HOLDERS])
+            earlier = self._get_pending_senders(peer)
+            others = [sender for sender in earlier if sender.rank != self._rank]
+            senders = [_PendingSender(self._rank, number), *others]
+            self._write(f"stream/{peer}", senders[:_MAX_PENDING_SENDERS])
 
     def _add_stream_wait(self, status: Status) -> Status:
         """Mark the status as waiting if this rank has posted a payload that its peer holds back."""
-        for peer, number in self._get_holders(self._rank):
+        for peer, number in self._get_pending_senders(self._rank):
             last_posted = self._progress.last_matched.get(peer, 0)
             if last_posted >= number:
                 return status._replace(
@@ -294,10 +294,10 @@ class Watchdog:
                 )
         return status
 
-    # ---- ranks that have left --------------------------------------------------------------------
+    # ---- ranks that have exited ------------------------------------------------------------------
 
-    def _find_abandoned_rank(self, status: Status) -> Cause | None:
-        """Return the cause if a rank waits for this one, which has left or closed that Exchange."""
+    def _find_waiter_after_exit(self, status: Status) -> Cause | None:
+        """Return the cause if a rank waits for this one, which exited or closed that Exchange."""
         if not (status.exit_reason or status.has_closed):
             return None
         blocked = self._blocked_rank("left")
@@ -328,7 +328,7 @@ class Watchdog:
             self._write(f"left/{wait.peer}", self._rank)
 
     def _peer_lost(self, rank: int, waiter: Status, reason: ExitReason) -> Cause:
-        text = waiter.describe_abandonment(rank, reason)
+        text = waiter.describe_exited_peer(rank, reason)
         return Cause("PeerLost", self._rank, text)
 
     # ---- cycles ----------------------------------------------------------------------------------
@@ -394,23 +394,23 @@ class Watchdog:
     def _get_status(self, rank: int) -> Status:
         return self._read(Status, f"status/{rank}") or Status()
 
-    def _get_holders(self, rank: int) -> list[_Holder]:
+    def _get_pending_senders(self, rank: int) -> list[_PendingSender]:
         """Return the ranks that hold back payloads from ``rank``, with the latest one first."""
-        return self._read(list[_Holder], f"stream/{rank}") or []
+        return self._read(list[_PendingSender], f"stream/{rank}") or []
 
     def _set_cause(self, cause: Cause) -> Cause:
         """Publish a cause unless there is one already, and return the first one."""
-        with self.health.waiting():
+        with self.health.track_requests():
             published = write_record_if_unset(self._store, "cause", cause)
         first = self._parse(Cause, "cause", published)
         return first or cause
 
     def _add(self, key: str, increment: int) -> int:
-        with self.health.waiting(requests=2):
+        with self.health.track_requests(requests=2):
             return add_to_counter(self._store, key, increment, self._name(key))
 
     def _write(self, key: str, record: object) -> None:
-        with self.health.waiting():
+        with self.health.track_requests():
             write_record(self._store, key, record)
 
     def _read(self, kind: type[T], key: str) -> T | None:
@@ -453,8 +453,8 @@ def _describe_cycle(cycle: list[PublishedStatus]) -> str:
     waiting = f"{format_ranks(ranks)} are waiting for each other"
     diagnosis = _diagnose_cycle(cycle)
     if diagnosis is None:
-        own_status = cycle[0].status
-        hint = hint_for_missing_rank(own_status.description, own_status.moment)
+        local_status = cycle[0].status
+        hint = hint_for_missing_rank(local_status.description, local_status.moment)
         text = f"{waiting}.\n{hint}"
     else:
         text = f"{diagnosis.problem}.\n{diagnosis.hint}\n    {waiting}:"

@@ -296,7 +296,7 @@ def reject_metadata(
 ) -> CollectivesError:
     """Fail the other ranks, which go on to send their tensors, and return the error to raise."""
     error = rank_error(exchange, operation, problem, hint, kind=ExchangeError)
-    exchange._endpoint.communicator.connection.leave(
+    exchange._endpoint.communicator.connection.report_exit(
         f"raised ExchangeError: {error}", outcome="failed"
     )
     return error

@@ -1,10 +1,10 @@
-"""Discovery of the rank, device and process group of the current process.
+"""Discovers the rank, device and process group of the current process.
 
-``context``   defines what an adapter returns
-``bind``      validates it against ``torch.distributed``
-``launch``    reads the environment variables of torchrun, SLURM, MPI and Kubeflow
-``store``     connects to the store at the address that they give
-``device``    selects a device
-``settings``  reads the ``COLLECTIVES_*`` variables
-``timeouts``  limits calls that cannot be interrupted
+``context``        defines the ``Context`` that an adapter returns
+``process_group``  selects the process group, and validates the context against it
+``launch``         reads the environment variables set by torchrun, SLURM, MPI and Kubeflow
+``store``          connects to the rendezvous store, and polls it for keys
+``device``         selects a device
+``settings``       reads the ``COLLECTIVES_*`` environment variables
+``timeouts``       adds timeouts to blocking calls that can't be interrupted
 """

@@ -1,4 +1,4 @@
-"""What an adapter reports about the runtime that an Exchange runs in."""
+"""Defines ``Context``, which an adapter uses to report the rank, device and process group."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class Context:
         device: The device of the exchanged tensors.
         group: The process group, such as ``torch.distributed.group.WORLD``. Unlike in torch, None
             means a single process, and not the default group.
-        source: The name of the runtime for error messages, such as "Trainer" or "script".
+        source: The name of the framework for error messages, such as "Trainer" or "script".
         alone: Whether ``group=None`` is on purpose, even if the job has several processes.
     """
 

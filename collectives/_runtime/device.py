@@ -1,4 +1,4 @@
-"""Device selection: the local accelerator if there is one, and the CPU otherwise."""
+"""Selects a device: the local accelerator if there is one, and the CPU otherwise."""
 
 from __future__ import annotations
 

@@ -20,7 +20,7 @@ from .._utils.reporting import RankAndSize, at_rank, rank_error
 from ..errors import ArgumentError, ContextError
 from .context import Context, SimulatedContext
 from .device import accelerator_kind, with_index
-from .launch import Launch, find_launch, local_and_node_rank, unused_torchrun
+from .launch import Launch, describe_missing_torchrun, find_launch, local_and_node_rank
 
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup
@@ -45,7 +45,7 @@ class GroupChoice:
 
     Args:
         group: A process group, or a function that returns one.
-        mesh_axis: A dimension of the runtime's ``DeviceMesh``.
+        mesh_axis: A dimension of the framework's ``DeviceMesh``.
         alone: Whether to run as a single process.
 
     Raises:
@@ -187,7 +187,7 @@ def find_context(
         group=None,
         source=source,
     )
-    context = _bind(reported, choice, hint)
+    context = _attach_group(reported, choice, hint)
     device = _resolve_device(device, context.group)
     return replace(context, device=device)
 
@@ -212,7 +212,7 @@ def complete_context(
         ContextError: As in :func:`find_context`.
     """
     reported = replace(reported, device=with_index(reported.device))
-    return _bind(reported, choice, hint=hint, strategy=strategy)
+    return _attach_group(reported, choice, hint=hint, strategy=strategy)
 
 
 def _default_rank_and_size() -> tuple[int, int]:
@@ -244,17 +244,19 @@ def _resolve_device(device: torch.device | None, group: ProcessGroup | None) -> 
     return with_index(device)
 
 
-def _bind(reported: Context, choice: GroupChoice, hint: str, strategy: object = None) -> Context:
-    """Validate a runtime's context and fill in its process group.
+def _attach_group(
+    reported: Context, choice: GroupChoice, hint: str, strategy: object = None
+) -> Context:
+    """Validate a framework's context and fill in its process group.
 
     Args:
-        reported: The context according to the runtime, without a group.
+        reported: The context according to the framework, without a group.
         choice: The user's choice of process group.
-        hint: The remedy to suggest in error messages.
+        hint: The fix to suggest in error messages.
         strategy: The strategy of the Trainer or Fabric, which may have a device mesh.
 
     Raises:
-        ContextError: If the runtime, the launcher and ``torch.distributed`` are inconsistent, or
+        ContextError: If the framework, the launcher and ``torch.distributed`` are inconsistent, or
             if this process cannot use the chosen group.
     """
     if multiprocessing.get_start_method(allow_none=True) != "fork":
@@ -316,7 +318,7 @@ def _check_single_process(reported: Context, hint: str) -> None:
     if _Process.has_had_group:  # The launcher's job has ended, and this process goes on by itself.
         return
     launch = find_launch(os.environ)
-    reason = unused_torchrun(os.environ)
+    reason = describe_missing_torchrun(os.environ)
     where: Launch | Context = reported
     if launch is not None and launch.size > 1:
         reason = f"{launch.launcher} started {launch.size} processes"
@@ -330,7 +332,7 @@ def _check_single_process(reported: Context, hint: str) -> None:
 
 
 def _check_matches_group(group: ProcessGroup, reported: Context, hint: str) -> None:
-    """Raise unless the runtime reports the rank and the size of ``group``."""
+    """Raise unless the framework reports the rank and the size of ``group``."""
     rank = group.rank()
     size = group.size()
     if reported.rank != rank or reported.size != size:

@@ -23,8 +23,8 @@ def stall_seconds() -> float:
     return seconds
 
 
-def silent_seconds() -> float:
-    """Return the seconds for which a waiting rank sends nothing to its peer.
+def probe_delay_seconds() -> float:
+    """Return how many seconds a rank waits before sending any kind of probe to its peer.
 
     A peer that has ended with ``os._exit`` leaves its last message to its kernel, which drops the
     rest of it as soon as anything arrives on the closed socket.
@@ -32,19 +32,19 @@ def silent_seconds() -> float:
     return 5 * stall_seconds()
 
 
-def same_host_enabled() -> bool:
-    """Return whether ranks on one host may bypass gloo (``COLLECTIVES_SAME_HOST``)."""
-    return _read_switch("COLLECTIVES_SAME_HOST", default="on")
+def intra_node_enabled() -> bool:
+    """Return whether ranks on one node may bypass gloo (``COLLECTIVES_SAME_HOST``)."""
+    return _read_on_off("COLLECTIVES_SAME_HOST", default="on")
 
 
 def check_settings() -> None:
     """Raise an ArgumentError if any of the environment variables is invalid."""
     stall_seconds()
-    same_host_enabled()
-    _read_switch(FULL_TRACEBACK, default="off")
+    intra_node_enabled()
+    _read_on_off(FULL_TRACEBACK, default="off")
 
 
-def _read_switch(name: str, *, default: str) -> bool:
+def _read_on_off(name: str, *, default: str) -> bool:
     text = os.environ.get(name) or default
     if text not in ("on", "off"):
         raise _invalid_setting(name, '"on" or "off"')

@@ -1,4 +1,4 @@
-"""Threads and timeouts for blocking calls that cannot be interrupted."""
+"""Runs blocking calls that can't be interrupted on daemon threads, with a timeout."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ class CallTimeoutError(Exception):
     """A call timed out. It keeps running on its daemon thread."""
 
 
-def patience(round_trip: float) -> float:
-    """Return the seconds after which an answer that takes no work is overdue.
+def reply_timeout(round_trip: float) -> float:
+    """Return the seconds after which a reply that takes no work is overdue.
 
-    A busy machine may leave the answering thread without a core for a moment, and a request may
+    A busy machine may leave the replying thread without a core for a moment, and a request may
     have to wait for the one before it.
     """
     return 1.0 + 2 * round_trip

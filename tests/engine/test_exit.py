@@ -70,7 +70,7 @@ def test_silent_store_is_waited_for_once_and_used_again_when_it_recovers() -> No
 
     def request() -> str:
         calls.append(threading.current_thread())
-        with health.waiting():
+        with health.track_requests():
             recovered.wait()
         return "answer"
 
@@ -100,7 +100,7 @@ def test_store_that_is_watched_gets_no_request_once_it_has_gone() -> None:
     health = StoreHealth(store)
     assert health.read(store, "key") is None
     del server
-    with pytest.raises(DistNetworkError), health.waiting():
+    with pytest.raises(DistNetworkError), health.track_requests():
         pass
 
 
@@ -132,18 +132,18 @@ def test_store_stays_in_use_if_only_the_watched_connection_closes() -> None:
 def test_closing_waits_for_the_request_in_flight() -> None:
     health = StoreHealth()
     closing = threading.Thread(target=health.close)
-    with health.waiting():
+    with health.track_requests():
         closing.start()
         closing.join(timeout=0.1)
-        assert closing.is_alive() or health.is_silent
+        assert closing.is_alive() or health.is_unresponsive
     closing.join()
-    with pytest.raises(DistNetworkError), health.waiting():
+    with pytest.raises(DistNetworkError), health.track_requests():
         pass
 
 
 @pytest.mark.slow
 def test_closing_does_not_wait_for_a_silent_store() -> None:
     health = StoreHealth()
-    with health.waiting():
+    with health.track_requests():
         health.close()
-        assert health.is_silent
+        assert health.is_unresponsive

@@ -10,14 +10,14 @@ import time
 
 from tests.support import cuda_emulator, thresholds
 
-from .exit_scenarios import ENDINGS
+from .exit_scenarios import EXIT_SCENARIOS
 from .harness import ACCELERATOR, CPU_TRANSPORTS, Fault, run_faults
 from .table import FAULTS
 
 
-def serve_pytest() -> None:
+def run_for_pytest() -> None:
     """Read (name, transport) pairs from stdin, and print each run's failed checks as JSON."""
-    by_name = {fault.name: fault for fault in (*FAULTS, *ENDINGS)}
+    by_name = {fault.name: fault for fault in (*FAULTS, *EXIT_SCENARIOS)}
     cases = [(by_name[name], transport) for name, transport in json.load(sys.stdin)]
     for run in run_faults(cases, quick=True):
         print(json.dumps([run.fault.name, run.transport, run.problems()]), flush=True)
@@ -55,7 +55,7 @@ def main() -> None:
     faults = [f for f in FAULTS if any(word in f.name for word in options.words or [""])]
     transports = [ACCELERATOR] if cuda_emulator.IS_ACTIVE else list(CPU_TRANSPORTS)
     if options.pytest:
-        serve_pytest()
+        run_for_pytest()
     elif not print_report(faults, transports, quick=options.quick):
         sys.exit(1)
 

@@ -1,7 +1,7 @@
 """The ways in which a job can end, each beside the same job in plain torch.
 
 Three ranks make their last call. One of them is late: it goes on working, and saves a file. Either
-that rank or an early rank then leaves in one of six ways, and the other two ranks return.
+that rank or an early rank then exits in one of six ways, and the other two ranks return.
 
 The late rank must save its file. Each rank must also have the outcome that it has in plain torch,
 except that the end of the adapter's block raises if a crash or an exception has ended a peer.
@@ -36,21 +36,21 @@ PLAIN, NO_BLOCK, BLOCK = FORMS = ("plain torch", "no block", "block")
 _SHORT_TIMEOUT = 0.3
 _LONG_TIMEOUT = 600.0  # A rank that waits for this timeout exceeds the time limit of the run.
 
-# The outcome of the rank that leaves in this way.
+# The outcome of the rank that exits in this way.
 WAYS = {
-    "returns": Expected(is_silent=True),
-    "exits with 0": Expected((SystemExit,), exit_code=0, is_silent=True),
-    "exits with 3": Expected((SystemExit,), exit_code=3, is_silent=True),
+    "returns": Expected(has_clean_log=True),
+    "exits with 0": Expected((SystemExit,), exit_code=0, has_clean_log=True),
+    "exits with 3": Expected((SystemExit,), exit_code=3, has_clean_log=True),
     "raises": Expected((ValueError,)),
-    "raises and catches": Expected(is_silent=True),
+    "raises and catches": Expected(has_clean_log=True),
     "is killed": Expected(exit_code=-signal.SIGKILL),
 }
-# What the other ranks say about a rank that leaves in this way.
+# What the other ranks say about a rank that exits in this way.
 CAUSES = {"raises": "raised ValueError: no disk", "is killed": "exited or closed its connection"}
 
 
 @dataclass(frozen=True)
-class Ending:
+class ExitScenario:
     """One row of the table.
 
     Args:
@@ -59,7 +59,7 @@ class Ending:
         has_subgroup: Whether ranks 1 and 2 also communicate in a group of their own.
         late: The rank that is late.
         is_very_late: Whether that rank works until the others are gone, and so beyond any timeout.
-        leaver: The rank that leaves in the given way.
+        exiting_rank: The rank that exits in the given way.
         way: A key of ``WAYS``.
     """
 
@@ -68,18 +68,18 @@ class Ending:
     has_subgroup: bool
     late: int
     is_very_late: bool
-    leaver: int
+    exiting_rank: int
     way: str
 
     def __str__(self) -> str:
         setting = self.form + ", torchrun" * self.has_torchrun + ", subgroup" * self.has_subgroup
         lateness = "very late" if self.is_very_late else "late"
-        return f"ending ({setting}): {self.late} is {lateness}, {self.leaver} {self.way}"
+        return f"ending ({setting}): {self.late} is {lateness}, {self.exiting_rank} {self.way}"
 
     @property
     def is_failure_seen(self) -> bool:
         """Whether a rank fails before the others have left their blocks."""
-        is_last = self.leaver == self.late and self.is_very_late
+        is_last = self.exiting_rank == self.late and self.is_very_late
         return self.form == BLOCK and self.way in CAUSES and not is_last
 
     def races_with_store(self, rank: int) -> bool:
@@ -93,10 +93,10 @@ class Ending:
     def expect(self, rank: int) -> Expected:
         """Return the outcome of a rank."""
         expected = WAYS["returns"]
-        if rank == self.leaver:
+        if rank == self.exiting_rank:
             expected = WAYS[self.way]
         elif self.is_failure_seen:
-            cause = f"rank {self.leaver} {CAUSES[self.way]}"
+            cause = f"rank {self.exiting_rank} {CAUSES[self.way]}"
             # Only the store tells whether an exception was fatal, and rank 0 may end the store.
             may_miss_store = not self.has_torchrun and self.late != 0 and rank != 0
             may_go_on = self.way == "raises" and may_miss_store
@@ -104,7 +104,7 @@ class Ending:
         if rank == self.late:
             expected = replace(expected, flags=("saved",))
         if self.races_with_store(rank):
-            expected = replace(expected, is_silent=False)
+            expected = replace(expected, has_clean_log=False)
         return expected
 
     def to_fault(self) -> Fault:
@@ -126,8 +126,8 @@ class Ending:
                 self._work(worker)
                 worker.set_flag("saved")
             worker.report("fault")
-            if worker.index == self.leaver:
-                self._leave()
+            if worker.index == self.exiting_rank:
+                self._exit()
 
     @contextmanager
     def _job(self, worker: Worker) -> Iterator[None]:
@@ -162,7 +162,7 @@ class Ending:
         else:
             time.sleep(2 * STALL)  # The watchdogs of the other ranks begin to use the store.
 
-    def _leave(self) -> None:
+    def _exit(self) -> None:
         match self.way:
             case "exits with 0":
                 sys.exit(0)
@@ -178,14 +178,14 @@ class Ending:
                 assert self.way == "returns"
 
 
-def _list_endings() -> Iterator[Ending]:
+def _list_scenarios() -> Iterator[ExitScenario]:
     both = (False, True)
     ranks = (0, 2)  # Without torchrun, rank 0 hosts the store.
     for row in itertools.product(FORMS, both, both, ranks, both, ranks, WAYS):
-        ending = Ending(*row)
-        is_repeated = ending.way == "returns" and ending.leaver != ending.late
+        scenario = ExitScenario(*row)
+        is_repeated = scenario.way == "returns" and scenario.exiting_rank != scenario.late
         if not is_repeated:
-            yield ending
+            yield scenario
 
 
-ENDINGS = [ending.to_fault() for ending in _list_endings()]
+EXIT_SCENARIOS = [scenario.to_fault() for scenario in _list_scenarios()]

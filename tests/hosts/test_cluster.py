@@ -24,14 +24,14 @@ pytestmark = pytest.mark.hosts
 PORT = 4000
 
 
-def listen(cluster: Cluster, host: int) -> None:
+def listen(cluster: Cluster, node: int) -> None:
     def serve() -> None:
         family = socket.AF_INET6 if cluster.ipv6 else socket.AF_INET
         with socket.create_server(("", PORT), family=family):
             print("LISTENING")
             signal.pause()
 
-    assert cluster.start(host, serve).wait_for("LISTENING")
+    assert cluster.start(node, serve).wait_for("LISTENING")
 
 
 def connect(cluster: Cluster, source: int, target: int, timeout: float = 30) -> float | None:
@@ -94,7 +94,7 @@ def test_a_firewall_admits_only_its_ports(open_port: int, is_reachable: bool) ->
 
 
 @pytest.mark.slow
-def test_each_host_has_its_own_name_and_no_route_elsewhere() -> None:
+def test_each_node_has_its_own_name_and_no_route_elsewhere() -> None:
     def describe() -> None:
         name = socket.gethostname()
         print(name, socket.gethostbyname(name))

@@ -40,23 +40,23 @@ def suggested_variable(report: str) -> dict[str, str]:
 
 
 def replace_firewalls(cluster: Cluster, ports: str, verdict: str = "drop") -> None:
-    for host in range(cluster.size):
-        cluster.run(host, "nft", "add table inet firewall; delete table inet firewall")
-        cluster.firewall(host, ports, verdict=verdict)
+    for node in range(cluster.size):
+        cluster.run(node, "nft", "add table inet firewall; delete table inet firewall")
+        cluster.firewall(node, ports, verdict=verdict)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("ipv6", [False, True], ids=["IPv4", "IPv6"])
-def test_healthy_hosts_show_their_addresses(ipv6: bool) -> None:
+def test_healthy_nodes_show_their_addresses(ipv6: bool) -> None:
     with Cluster(3, ipv6=ipv6) as cluster:
         report = diagnose(cluster)
         assert "no problems" in report
-        for host in range(cluster.size):
-            assert f" {cluster.address(host)} 2 of 2 cpu " in report
+        for node in range(cluster.size):
+            assert f" {cluster.address(node)} 2 of 2 cpu " in report
 
 
 @pytest.mark.slow
-def test_one_host_shows_the_loopback_address() -> None:
+def test_single_node_shows_the_loopback_address() -> None:
     with Cluster(1) as cluster:
         report = cluster.ranks(lambda: run_doctor(10), 2).check()
         assert " ".join(report.split()).count(" 127.0.0.1 1 of 1 cpu ") == 2
@@ -82,8 +82,8 @@ def test_loopback_address(own_address: str | None, env: dict[str, str], cause: s
 @pytest.mark.slow
 def test_firewall_on_one_of_two_networks() -> None:
     with Cluster(2, interfaces=2) as cluster:
-        for host in range(cluster.size):
-            cluster.firewall(host, str(MASTER_PORT), interface="eth0")
+        for node in range(cluster.size):
+            cluster.firewall(node, str(MASTER_PORT), interface="eth0")
         report = diagnose(cluster)
         assert "cannot reach the address of eth0 (no answer)" in report
         assert "no problems" in diagnose(cluster, suggested_variable(report))
@@ -105,8 +105,8 @@ def test_firewall_that_admits_only_the_store(verdict: str, reason: str) -> None:
         assert "no problems" in diagnose(cluster)
 
         (command,) = re.findall(r"`(sysctl .*)`", report)
-        for host in range(cluster.size):
-            cluster.run(host, *shlex.split(command))
+        for node in range(cluster.size):
+            cluster.run(node, *shlex.split(command))
         replace_firewalls(cluster, f"{MASTER_PORT}, 40000-41000", verdict)
         assert "no problems" in diagnose(cluster)
 
@@ -152,8 +152,8 @@ def test_nccl_job_with_a_loopback_hostname_only_warns() -> None:
 @pytest.mark.accelerator
 def test_nccl_job_shows_the_address_that_replaces_a_stale_variable() -> None:
     with Cluster(2, interfaces=2) as cluster:
-        for host in range(cluster.size):
-            cluster.firewall(host, str(MASTER_PORT), interface="eth0")
+        for node in range(cluster.size):
+            cluster.firewall(node, str(MASTER_PORT), interface="eth0")
         report = diagnose(cluster, {"GLOO_SOCKET_IFNAME": "eth0", "NCCL_SOCKET_IFNAME": "eth1"})
         assert f" {cluster.address(1, 1)} 1 of 1 cuda:1 " in report
 

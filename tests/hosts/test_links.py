@@ -1,4 +1,4 @@
-"""Tests for packet loss and outages between two hosts with two ranks each."""
+"""Tests for packet loss and outages between two nodes with two ranks each."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def run_exchanges(exchange: Exchange, steps: int) -> None:
 
 
 def start(cluster: Cluster, program: Callable[[], None], fault: Callable[[], object]) -> Job:
-    job = cluster.ranks(program, ranks_per_host=2)
+    job = cluster.ranks(program, ranks_per_node=2)
     assert job.wait_for("CONNECTED", count=4), job.report()
     fault()
     (cluster.directory / "injected").touch()
@@ -68,7 +68,7 @@ def test_short_outage_is_tolerated() -> None:
 
 
 @pytest.mark.parametrize("fault", ["packets are dropped", "the interface is down"])
-def test_permanent_outage_fails_both_hosts(fault: str) -> None:
+def test_permanent_outage_fails_both_nodes(fault: str) -> None:
     timeout = 4
 
     def exchange_until_it_fails() -> None:

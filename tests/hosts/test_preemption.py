@@ -1,4 +1,4 @@
-"""Preempts a Lightning job on two hosts, and resumes it."""
+"""Preempts a Lightning job on two nodes, and resumes it."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ pytestmark = pytest.mark.hosts
 ENDLESS = 10**6
 
 
-def train(make: Callable[[], Any], *, epochs: int, ranks_per_host: int, folder: str) -> None:
+def train(make: Callable[[], Any], *, epochs: int, ranks_per_node: int, folder: str) -> None:
     """Resume from the checkpoint in the folder, if there is one, and save the final weights."""
     warnings.simplefilter("ignore")
     callbacks: list[Any] = [
@@ -45,7 +45,7 @@ def train(make: Callable[[], Any], *, epochs: int, ranks_per_host: int, folder: 
         accelerator="cpu",
         strategy=strategy_for(model),
         num_nodes=2,
-        devices=ranks_per_host,
+        devices=ranks_per_node,
         max_epochs=epochs,
         default_root_dir=folder,
         callbacks=callbacks,
@@ -64,15 +64,15 @@ def launch(
     make: Callable[[], Any],
     *,
     epochs: int,
-    ranks_per_host: int = 1,
+    ranks_per_node: int = 1,
     folder: str = "run",
     slurm: bool = False,
 ) -> Job:
-    program = partial(train, make, epochs=epochs, ranks_per_host=ranks_per_host, folder=folder)
-    variables = {"LOCAL_WORLD_SIZE": str(ranks_per_host), "TORCHELASTIC_RUN_ID": "test"}
+    program = partial(train, make, epochs=epochs, ranks_per_node=ranks_per_node, folder=folder)
+    variables = {"LOCAL_WORLD_SIZE": str(ranks_per_node), "TORCHELASTIC_RUN_ID": "test"}
     if slurm:
         variables = fake_scontrol(cluster.directory / "bin")
-    return cluster.ranks(program, ranks_per_host, env=variables, slurm=slurm)
+    return cluster.ranks(program, ranks_per_node, env=variables, slurm=slurm)
 
 
 def check_final_weights(cluster: Cluster, make: Callable[[], Any], **options: Any) -> None:
@@ -132,7 +132,7 @@ def unsteady(**options: Any) -> Preemptible:
 
 
 def preempt(job: Job, number: int, generator: random.Random) -> None:
-    """Signal the ranks of the first host, of the second or of both, at a random moment."""
+    """Signal the ranks of the first node, of the second or of both, at a random moment."""
     count = len(job.processes)
     assert job.wait_for("FROM", count=count), job.report()
     time.sleep(generator.uniform(0.0, 0.4))
@@ -145,7 +145,7 @@ def preempt(job: Job, number: int, generator: random.Random) -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
-    ("number", "has_parts", "rows", "ranks_per_host"),
+    ("number", "has_parts", "rows", "ranks_per_node"),
     [
         (signal.SIGTERM, False, LARGE, 1),
         (signal.SIGTERM, True, SMALL, 2),
@@ -154,12 +154,12 @@ def preempt(job: Job, number: int, generator: random.Random) -> None:
     ],
 )
 def test_20_preemptions_at_random_moments(
-    number: int, has_parts: bool, rows: int, ranks_per_host: int
+    number: int, has_parts: bool, rows: int, ranks_per_node: int
 ) -> None:
     """Each job resumes from the checkpoint of the previous one."""
     make = partial(unsteady, rows=rows, has_parts=has_parts)
     slurm = number != signal.SIGTERM
-    options: dict[str, Any] = {"ranks_per_host": ranks_per_host, "slurm": slurm}
+    options: dict[str, Any] = {"ranks_per_node": ranks_per_node, "slurm": slurm}
     generator = random.Random(0)
     checkpoint: dict[str, Any] = {"global_step": 0}
     with Cluster(2, delay_ms=1) as cluster:

@@ -325,7 +325,7 @@ def cluster() -> Iterator[Cluster]:
 def run_on_both_hosts(cluster: Cluster, *arguments: str, options: Sequence[str] = ()) -> str:
     """Run torchrun with two ranks on each host, assert that it succeeds, and return its output."""
     variables = {"HOSTS": 2, "TMPDIR": cluster.directory}
-    job = cluster.torchrun(arguments, ranks_per_host=2, env=variables, options=options)
+    job = cluster.torchrun(arguments, ranks_per_node=2, env=variables, options=options)
     return job.check(TIMEOUT)
 
 

@@ -1,4 +1,4 @@
-"""Drives the real heartbeats of several ranks over a simulated network, on a simulated clock."""
+"""Runs multiple ranks' real status probes over a simulated network, on a simulated clock."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ import pytest
 
 from collectives._network import status_probe
 from collectives._network.progress import Cause, Progress, Status, Wait
-from collectives._network.status_probe import Heartbeat, Straggler
-from collectives._network.transports.links import MAX_HEARTBEAT_BYTES, MAX_NOTICE_BYTES
+from collectives._network.status_probe import StatusProbe, Straggler
+from collectives._network.transports.links import MAX_EXIT_MESSAGE_BYTES, MAX_STATUS_MESSAGE_BYTES
 from collectives._network.watchdog import Watchdog
 from collectives._protocol.description import Description, Label, Moment
 from collectives._protocol.records import encode
@@ -25,8 +25,8 @@ TICK = 0.05
 
 
 @pytest.fixture(autouse=True)
-def ask_after_one_second(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(status_probe, "silent_seconds", lambda: 1.0)
+def probe_after_one_second(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(status_probe, "probe_delay_seconds", lambda: 1.0)
 
 
 class FakeLinks:
@@ -36,49 +36,49 @@ class FakeLinks:
         self._job = job
         self._rank = rank
         self.lock = threading.RLock()
-        self.notices: dict[int, bytes] = {}
+        self.exit_messages: dict[int, bytes] = {}
 
     def __contains__(self, peer: int) -> bool:
         return True
 
-    def send_heartbeat(self, peer: int, data: bytes) -> bool:
-        assert len(data) <= MAX_HEARTBEAT_BYTES
+    def send_status_message(self, peer: int, data: bytes) -> bool:
+        assert len(data) <= MAX_STATUS_MESSAGE_BYTES
         job = self._job
         job.messages += 1
         if {self._rank, peer} not in job.broken:
             job.in_flight[peer].append((job.now + job.delay, self._rank, data))
         return True
 
-    def receive_heartbeats(self) -> list[tuple[int, bytes]]:
+    def receive_status_messages(self) -> list[tuple[int, bytes]]:
         job = self._job
         messages = job.in_flight[self._rank]
         job.in_flight[self._rank] = [message for message in messages if message[0] > job.now]
         return [(sender, data) for due, sender, data in messages if due <= job.now]
 
-    def send_notices(self, data: bytes) -> None:
-        assert len(data) <= MAX_NOTICE_BYTES
+    def send_exit_messages(self, data: bytes) -> None:
+        assert len(data) <= MAX_EXIT_MESSAGE_BYTES
         for rank, links in enumerate(self._job.links):
             if rank != self._rank:
-                links.notices.setdefault(self._rank, data)
+                links.exit_messages.setdefault(self._rank, data)
 
-    def confirm_notices(self) -> dict[int, bytes]:
-        return self.notices
+    def confirm_exit_messages(self) -> dict[int, bytes]:
+        return self.exit_messages
 
     def forward_cause(self, data: bytes) -> None:
-        assert len(data) <= MAX_NOTICE_BYTES
+        assert len(data) <= MAX_EXIT_MESSAGE_BYTES
 
     def receive_causes(self) -> dict[int, bytes]:
         return {}
 
 
 class Job:
-    """Ranks whose heartbeats and watchdogs take turns."""
+    """Ranks whose status probes and watchdogs take turns."""
 
     def __init__(self, size: int, round_trip: float = 0.0) -> None:
         self.now = 1000.0
         self.delay = round_trip / 2
         self.messages = 0
-        self.is_one_host = False
+        self.is_single_node = False
         self.in_flight: defaultdict[int, list[tuple[float, int, bytes]]] = defaultdict(list)
         self.broken: list[set[int]] = []
         self.lost: set[int] = set()
@@ -87,7 +87,7 @@ class Job:
         self.progress = [Progress(has_streams=True) for _ in range(size)]
         self.links = [FakeLinks(self, rank) for rank in range(size)]
         self.watchdogs = []
-        self.heartbeats = []
+        self.probes = []
         for rank, progress in enumerate(self.progress):
             fail = partial(self.causes.__setitem__, rank)
             watchdog = Watchdog(rank, size, progress, self.store, fail)
@@ -95,10 +95,10 @@ class Job:
                 rank=rank,
                 size=size,
                 links=self.links[rank],
-                is_on_this_host=lambda _: self.is_one_host,
+                is_on_this_node=lambda _: self.is_single_node,
             )
             self.watchdogs.append(watchdog)
-            self.heartbeats.append(Heartbeat(host, progress, watchdog, fail))
+            self.probes.append(StatusProbe(host, progress, watchdog, fail))
             progress.latest = Label(1, Description("shift"), "train.py:1", {})
 
     def block(self, rank: int, peer: int, **fields: Any) -> None:
@@ -114,13 +114,13 @@ class Job:
             self.now += TICK
             for rank in range(len(self.progress)):
                 if rank not in self.lost:
-                    self.heartbeats[rank].poll(self.now)
+                    self.probes[rank].poll(self.now)
                     self.watchdogs[rank].poll(self.now)
 
     def straggler(self, rank: int) -> Straggler:
         wait = self.progress[rank].wait
         assert wait is not None
-        straggler = self.heartbeats[rank]._find_straggler(wait, self.now)
+        straggler = self.probes[rank]._find_straggler(wait, self.now)
         assert straggler is not None
         return straggler
 
@@ -134,7 +134,7 @@ def chain(size: int, round_trip: float = 0.0) -> Job:
 
 
 @pytest.mark.parametrize("round_trip", [0, 0.3, 3])
-def test_lost_rank_is_named_along_the_whole_chain(round_trip: float) -> None:
+def test_lost_rank_is_named_along_the_entire_chain(round_trip: float) -> None:
     job = chain(6, round_trip)
     job.lost.add(5)
     job.run(6 + 10 * round_trip)
@@ -164,7 +164,7 @@ def test_rank_that_holds_the_gil_for_a_moment_of_a_long_wait_is_not_called_unrea
     assert job.straggler(0).state == "unreachable"
 
 
-def test_rank_that_answers_again_is_no_longer_blamed() -> None:
+def test_rank_that_replies_again_is_no_longer_blamed() -> None:
     job = chain(3)
     job.lost.add(2)
     job.run(4)
@@ -174,7 +174,7 @@ def test_rank_that_answers_again_is_no_longer_blamed() -> None:
     assert job.straggler(0)[:2] == ("elsewhere", 2)
 
 
-def test_broken_link_is_told_from_a_lost_host() -> None:
+def test_broken_link_is_distinguished_from_a_lost_node() -> None:
     job = Job(2)
     job.broken.append({0, 1})
     for rank in range(2):
@@ -184,7 +184,7 @@ def test_broken_link_is_told_from_a_lost_host() -> None:
     assert job.causes == {}  # Both have sent their envelopes, so this is no cycle.
 
 
-def test_peer_that_does_not_answer_a_request_to_connect_is_called_unreachable() -> None:
+def test_peer_that_ignores_a_connection_request_is_called_unreachable() -> None:
     job = Job(3)
     job.block(0, 1)
     job.progress[1].wait = Wait(job.progress[0].wait.label, job.now, peer=2)  # type: ignore[union-attr]
@@ -223,7 +223,7 @@ def test_without_the_store_the_ranks_next_to_the_straggler_warn(
     assert "Rank 6 has waited" in message
 
 
-def test_late_answer_is_not_logged_as_an_unreachable_rank(caplog: pytest.LogCaptureFixture) -> None:
+def test_late_reply_is_not_logged_as_an_unreachable_rank(caplog: pytest.LogCaptureFixture) -> None:
     job = chain(2)
     job.run(7)
     job.lost.add(1)
@@ -262,7 +262,7 @@ def test_handler_that_blocks_inside_a_wait_that_is_over_is_named() -> None:
     assert job.straggler(1)[:2] == ("signaled", 0)
 
 
-def test_one_late_answer_does_not_pass_for_the_round_trip() -> None:
+def test_one_late_reply_is_not_mistaken_for_the_round_trip() -> None:
     job = chain(2)
     job.lost.add(1)
     job.run(8)
@@ -275,15 +275,15 @@ def test_one_late_answer_does_not_pass_for_the_round_trip() -> None:
     assert job.straggler(0).state == "unreachable"
 
 
-@pytest.mark.parametrize("is_one_host", [False, True])
-def test_silence_never_ends_a_wait(is_one_host: bool) -> None:
+@pytest.mark.parametrize("is_single_node", [False, True])
+def test_missing_reply_never_ends_a_wait(is_single_node: bool) -> None:
     job = Job(2)
-    job.is_one_host = is_one_host
+    job.is_single_node = is_single_node
     job.block(0, 1, timeout=1800)
     job.lost.add(1)
     job.run(400)
     assert job.causes == {}
-    assert job.straggler(0).is_lost != is_one_host
+    assert job.straggler(0).is_lost != is_single_node
 
 
 def test_rank_that_is_slow_again_and_again_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
@@ -318,11 +318,11 @@ def test_traffic_per_rank_does_not_depend_on_the_world_size() -> None:
     assert per_rank[64] == per_rank[8] < 40
 
 
-def test_notice_fails_only_a_rank_that_has_stalled() -> None:
+def test_exit_message_fails_only_a_rank_that_has_stalled() -> None:
     """An exchange that is about to complete may be the last one that its rank needs."""
     job = Job(4)
     cause = Cause("PeerLost", 3, "rank 3 raised ValueError")
-    job.heartbeats[3].notify(cause)
+    job.probes[3].send_exit_message(cause)
     job.block(0, 1)
     job.run(0.9)
     assert job.causes == {}
@@ -336,8 +336,8 @@ def test_long_texts_are_cut_to_fit() -> None:
     job.progress[1].latest = long_label(text)
     job.run(2)
     assert job.straggler(0).state == "elsewhere"
-    job.heartbeats[1].notify(Cause("ExchangeMismatch", 1, text, (2**31, 2**31)))
-    received = job.heartbeats[0].received_cause()
+    job.probes[1].send_exit_message(Cause("ExchangeMismatch", 1, text, (2**31, 2**31)))
+    received = job.probes[0].received_cause()
     assert received is not None
     assert text.startswith(received.text.removesuffix("..."))
 
@@ -366,7 +366,7 @@ def stall_with(key: str, value: bytes) -> Job:
             job.store.set(other, encode(record).decode())
     job.store.set(key, value)  # type: ignore[arg-type]  # It also takes bytes.
     job.run(0.3)
-    job.watchdogs[0].note_question()
+    job.watchdogs[0].record_probe()
     job.run(1.2)
     job.block(0, 1)
     job.run(1.2)

@@ -12,10 +12,10 @@ from collectives._runtime import device
 from collectives._runtime.launch import (
     Launch,
     address_of,
+    describe_incomplete_launch,
     find_launch,
     job_id,
     local_and_node_rank,
-    unfinished_launch,
 )
 from collectives.errors import ContextError
 
@@ -46,7 +46,7 @@ IN_POD = {**POD, "RANK": "3", "WORLD_SIZE": "4"}
 @pytest.mark.parametrize(
     ("environ", "expected"),
     [
-        (TORCHRUN, Launch("torchrun", 3, 4, 1, 1, one_host=False, job="")),
+        (TORCHRUN, Launch("torchrun", 3, 4, 1, 1, single_node=False, job="")),
         ({**TORCHRUN, "TORCHELASTIC_RUN_ID": "7"}, Launch("torchrun", 3, 4, 1, 1, False, "7")),
         ({**TORCHRUN, "LOCAL_WORLD_SIZE": "4"}, Launch("torchrun", 3, 4, 1, 1, True, "")),
         (OPEN_MPI, Launch("Open MPI", 3, 4, 1, 1, False, "host-17@1")),
@@ -160,7 +160,7 @@ def test_variables_count_if_the_slurm_task_is_invisible() -> None:
     ],
 )
 def test_incomplete_variables_are_reported(environ: dict[str, str], missing: str) -> None:
-    found = unfinished_launch(environ)
+    found = describe_incomplete_launch(environ)
     assert missing in found if missing else not found
 
 

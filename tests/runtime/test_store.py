@@ -31,7 +31,7 @@ def test_the_store_uses_libuv_where_torch_has_it(
     platform: str, use_libuv: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(store, "sys", SimpleNamespace(platform=platform))
-    launch = Launch("torchrun", rank=0, size=2, local_rank=0, node_rank=0, one_host=True, job="")
+    launch = Launch("torchrun", rank=0, size=2, local_rank=0, node_rank=0, single_node=True, job="")
     with mock.patch.object(store, "TCPStore") as tcp_store:
         store.connect_store(launch, timeout=1)
     assert tcp_store.call_args.kwargs["use_libuv"] is use_libuv

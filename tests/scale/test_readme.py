@@ -57,7 +57,7 @@ def run_and_record(path: Path) -> None:
     record(batches=batches, final=encoders[0].state_dict())
 
 
-def train_in_one_process(ranks: list[dict[str, Any]]) -> dict[str, Tensor]:
+def train_in_single_process(ranks: list[dict[str, Any]]) -> dict[str, Tensor]:
     encoder = nn.Linear(8, 4)
     encoder.load_state_dict(ranks[0]["initial"])
     optimizer = torch.optim.SGD(encoder.parameters(), lr=0.1)
@@ -81,7 +81,7 @@ def test_lightning_script_matches_a_single_process(world_size: int, tmp_path: Pa
         )
         job.check()
         ranks = job.records()
-    expected = in_single_process(partial(train_in_one_process, ranks))
+    expected = in_single_process(partial(train_in_single_process, ranks))
     for rank in ranks:
         assert len(rank["batches"]) == STEPS
         assert_close(rank["final"], expected)

@@ -11,7 +11,7 @@ from tests.support.cells import RUNTIMES
 from tests.support.docs import ROOT, script
 from tests.support.script import check_reports
 from tests.support.slurm import Cluster
-from tests.support.slurm.guide import INTERACTIVE, SRUN, SRUN_TORCHRUN, assert_no_own_warning
+from tests.support.slurm.guide import INTERACTIVE, SRUN, SRUN_TORCHRUN, assert_no_library_warning
 
 pytestmark = [pytest.mark.slurm, pytest.mark.timeout(600)]
 
@@ -51,7 +51,7 @@ def test_readme_script_on_two_nodes(code: str, expected: str, cluster: Cluster) 
     cluster.write("train.py", code.replace("devices=2", "num_nodes=2, devices=2"))
     output = cluster.submit(SRUN).check()
     assert expected in output
-    assert_no_own_warning(output)
+    assert_no_library_warning(output)
 
 
 def test_doctor_on_two_nodes(cluster: Cluster) -> None:
@@ -105,10 +105,10 @@ def test_interactive_shell(cluster: Cluster) -> None:
     output = run_in_shell(cluster, srun, commands)
     assert "MEMBER: 2/2" in output
     assert output.count("SIZE 2.") == 2
-    assert_no_own_warning(output)
+    assert_no_library_warning(output)
 
 
-def test_interactive_shell_of_two_tasks_is_one_process(cluster: Cluster) -> None:
+def test_interactive_shell_of_two_tasks_is_a_single_process(cluster: Cluster) -> None:
     cluster.write("train.py", LIGHTNING.replace("devices=2", "devices=1"))
     cluster.write("raw.py", GATHER)
     commands = [
@@ -122,7 +122,7 @@ def test_interactive_shell_of_two_tasks_is_one_process(cluster: Cluster) -> None
     assert FINISHED in output
     assert re.findall(r"SIZE (\d)", output) == ["1", "2", "2"]
     assert "doctor: no problems" in output
-    assert_no_own_warning(output)
+    assert_no_library_warning(output)
 
 
 SHELLS_READING_STDIN = """\
@@ -148,7 +148,7 @@ def test_job_submitted_from_an_interactive_shell_keeps_its_ranks(cluster: Cluste
     assert re.findall(r"SIZE (\d)", output) == ["2"] * 4
 
 
-def test_job_that_a_task_submits_is_one_process(cluster: Cluster) -> None:
+def test_job_that_a_task_submits_is_a_single_process(cluster: Cluster) -> None:
     cluster.write("raw.py", GATHER)
     cluster.write("job.sh", "#!/bin/bash\necho TASKS $SLURM_STEP_NUM_TASKS.\nexec python raw.py")
     cluster.write("task.sh", "[ $SLURM_PROCID = 0 ] || sbatch --nodes=1 --ntasks=1 job.sh")
@@ -166,7 +166,7 @@ def test_too_few_tasks_cause_one_warning(cluster: Cluster) -> None:
     output = cluster.run("srun --ntasks=1 python train.py")
     assert output.count("expects 2 ranks, but SLURM has started only 1") == 1, output
     with pytest.raises(AssertionError):  # The tests of healthy jobs would notice this warning.
-        assert_no_own_warning(output)
+        assert_no_library_warning(output)
     assert " 4/4 " in output  # The progress bar shows half of the eight batches.
 
 

@@ -12,7 +12,7 @@ from collectives import read_checkpoint
 from tests.support.docs import script
 from tests.support.preemption import BATCHES, EPOCHS
 from tests.support.slurm import Cluster, Job
-from tests.support.slurm.guide import GUIDE, REQUEUE, SRUN, SRUN_TORCHRUN, assert_no_own_warning
+from tests.support.slurm.guide import GUIDE, REQUEUE, SRUN, SRUN_TORCHRUN, assert_no_library_warning
 
 pytestmark = [pytest.mark.slurm, pytest.mark.timeout(1200)]
 
@@ -59,7 +59,7 @@ def approach_time_limit(cluster: Cluster, job: Job) -> None:
 
 def check_resumes(cluster: Cluster, job: Job, expected: Any) -> None:
     output = job.check()
-    assert_no_own_warning(output)
+    assert_no_library_warning(output)
     assert job.describe()["Restarts"] == "1"
     assert output.count("WAITING") == RANKS  # The log of the first attempt is kept.
     for rank in range(RANKS):
@@ -102,7 +102,7 @@ def test_scancel_leaves_a_checkpoint(batch_script: str, cluster: Cluster) -> Non
     job.wait_for("WAITING", count=RANKS)
     cluster.run(f"scancel {job.number}")
     output = job.check("CANCELLED")
-    assert_no_own_warning(output)
+    assert_no_library_warning(output)
     path = cluster.home / "on_exception.ckpt"
     assert path.exists(), output
     (checkpoint,) = read_checkpoint(path)

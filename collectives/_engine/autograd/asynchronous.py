@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor
 
-from ..._network.transports.device import current_stream, hand_over, take_over_from
+from ..._network.transports.device import current_stream, deferred_stream_wait, wait_for_stream
 from ..._utils.reporting import rank_error
 from ..._utils.torch_internals import (
     after_backward,
@@ -65,7 +65,9 @@ def start_communicate(
     communicator = endpoint.communicator
     is_local = communicator.is_alone or is_dry_run(communicator, tensors)
     if is_local or transforms_active() or forward_ad_active():
-        return hand_over(communicate(endpoint, plan, tensors, expected, fill=fill, device=device))
+        return deferred_stream_wait(
+            communicate(endpoint, plan, tensors, expected, fill=fill, device=device)
+        )
     run_single_rank_hooks(endpoint, plan.name)
     call, tensors = checked_call(endpoint, plan, tensors, expected, fill, device)
     if call.offer is not None:
@@ -121,7 +123,7 @@ def _start_recorded(
             allow_backward(call)  # A join may have come since the start.
             return results
         if call.plan.has_ties:
-            take_over_from(stream, tensors)
+            wait_for_stream(stream, tensors)
         state = (started, Backward(call, started.label, offer, flow, tensors, results), results)
         # Only the wait is on the token chain, because a backward pass may run before it.
         # After a join, one rank may read a sum by itself, so only its results lead to a backward.

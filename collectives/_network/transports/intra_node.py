@@ -1,4 +1,4 @@
-"""A fast path that bypasses gloo between ranks on the same Linux host.
+"""Bypasses gloo with Unix sockets between ranks on the same Linux node.
 
 Each pair of ranks shares a Unix socket, which buffers their envelopes. For a payload, only the
 address is sent; the receiver copies the data with ``process_vm_readv`` and acknowledges it. Where
@@ -45,7 +45,7 @@ from ..._protocol.transport import (
     ConnectionLostError,
     TransportTimeoutError,
 )
-from ..._runtime.settings import same_host_enabled
+from ..._runtime.settings import intra_node_enabled
 from ..._runtime.store import describe_key, read_records
 
 if TYPE_CHECKING:
@@ -64,7 +64,7 @@ _ENVELOPE = b"E"
 _ASYNC_ENVELOPE = b"S"
 _PAYLOAD = b"P"
 _ACKNOWLEDGMENT = b"A"
-# For a larger frame, Linux needs contiguous memory, which a long-running host may not have.
+# For a larger frame, Linux needs contiguous memory, which a long-running node may not have.
 _MAX_FRAME_BYTES = 66 << 10
 _MAX_FRAGMENTS = (MAX_HEADER_BYTES + MAX_EAGER_BYTES) // _MAX_FRAME_BYTES
 # A peer waits for the answer to each envelope, so it is at most one envelope ahead.
@@ -120,10 +120,12 @@ def _read_remote(pid: int, remote: int, local: int, size: int) -> None:
 class _SocketWork:
     """The :class:`~collectives._protocol.transport.Work` of one message."""
 
-    __slots__ = ("connection", "done", "host", "peer", "tensor")
+    __slots__ = ("connection", "done", "peer", "tensor", "transport")
 
-    def __init__(self, host: SameHost, connection: _PeerSocket, tensor: Tensor) -> None:
-        self.host = host
+    def __init__(
+        self, transport: IntraNodeTransport, connection: _PeerSocket, tensor: Tensor
+    ) -> None:
+        self.transport = transport
         self.connection = connection
         self.peer = connection.peer
         self.done = False
@@ -131,7 +133,7 @@ class _SocketWork:
 
     def wait(self, deadline: float) -> None:
         """Wait until the data has been copied and acknowledged."""
-        self.host.wait_until(lambda: self.done, self.connection, deadline)
+        self.transport.wait_until(lambda: self.done, self.connection, deadline)
 
 
 class _PeerSocket:
@@ -295,8 +297,8 @@ class _PeerSocket:
         return True
 
 
-class SameHost:
-    """The connections to the other ranks of one group on this host. Not thread-safe.
+class IntraNodeTransport:
+    """The connections to the other ranks of one group on this node. Not thread-safe.
 
     Args:
         connections: The connections, keyed by group rank.
@@ -321,11 +323,11 @@ class SameHost:
         """Return whether the payloads of a blocking exchange with ``peer`` bypass gloo."""
         return self._remote_reads and peer in self.connections
 
-    def send_envelope(self, peer: int, parts: Frame, *, is_async: bool = False) -> None:
-        """Send the concatenation of ``parts``."""
+    def send_envelope(self, peer: int, segments: Frame, *, is_async: bool = False) -> None:
+        """Send the concatenation of ``segments``."""
         connection = self.connections[peer]
         connection.is_async = is_async
-        data = memoryview(b"".join(parts))
+        data = memoryview(b"".join(segments))
         while len(data) > _MAX_FRAME_BYTES:
             fragment = data[:_MAX_FRAME_BYTES]
             connection.write((_FRAGMENT, fragment))
@@ -347,7 +349,7 @@ class SameHost:
         return envelope
 
     def post(self, messages: Sequence[Message]) -> tuple[list[Work], list[Message]]:
-        """Post the same-host messages. Return their handles and the messages left for gloo."""
+        """Post the intra-node messages. Return their handles and the messages left for gloo."""
         works: list[Work] = []
         remaining = []
         for message in messages:
@@ -404,7 +406,7 @@ class SameHost:
                 connection.socket.shutdown(socket.SHUT_RDWR)
 
 
-_instances: weakref.WeakSet[SameHost] = weakref.WeakSet()
+_instances: weakref.WeakSet[IntraNodeTransport] = weakref.WeakSet()
 
 
 def _sockets(connections: dict[int, _PeerSocket]) -> list[socket.socket]:
@@ -418,8 +420,8 @@ def _close(sockets: list[socket.socket]) -> None:
 
 def _close_inherited() -> None:
     """Close the sockets in a forked child, so that peers notice when the parent exits."""
-    for host in list(_instances):
-        _close(_sockets(host.connections))
+    for transport in list(_instances):
+        _close(_sockets(transport.connections))
     _instances.clear()
 
 
@@ -430,12 +432,12 @@ if sys.platform != "win32":
 # ---- connection setup ----------------------------------------------------------------------------
 
 
-def host_identity() -> str:
+def node_identity() -> str:
     """Return an ID shared by ranks that can :func:`connect`, or "" if this path is unavailable.
 
     The ID covers the running kernel, the user, and the network, user and PID namespaces.
     """
-    if sys.platform != "linux" or not same_host_enabled():
+    if sys.platform != "linux" or not intra_node_enabled():
         return ""
     try:
         kernel = Path("/proc/sys/kernel/random/boot_id").read_text()
@@ -449,13 +451,15 @@ def host_identity() -> str:
     return sha256(identity.encode()).hexdigest()[:16]
 
 
-def connect(store: Store, rank: int, ranks: Collection[int], timeout: float) -> SameHost | None:
-    """Connect the ranks on one host. All of them must call this.
+def connect(
+    store: Store, rank: int, ranks: Collection[int], timeout: float
+) -> IntraNodeTransport | None:
+    """Connect the ranks on one node. All of them must call this.
 
     Args:
         store: An empty store shared by these ranks.
         rank: The group rank of this process.
-        ranks: All group ranks with the same :func:`host_identity`, including this one.
+        ranks: All group ranks with the same :func:`node_identity`, including this one.
         timeout: The timeout of each step in seconds.
 
     Returns:
@@ -478,7 +482,7 @@ def connect(store: Store, rank: int, ranks: Collection[int], timeout: float) -> 
             return None
         on_failure.pop_all()
     all_are_readable = all(readable.values())
-    return SameHost(connector.connections, remote_reads=all_are_readable)
+    return IntraNodeTransport(connector.connections, remote_reads=all_are_readable)
 
 
 class _ProcessClaim(NamedTuple):
@@ -615,7 +619,7 @@ class _Connector:
         self._add(rank, pid, sock)
 
     def _receive_greeting(self, sock: socket.socket, pid: int, candidates: list[int]) -> int:
-        """Return which of the candidates the process ``pid`` is, and note the address of its token.
+        """Return which of the candidates the process ``pid`` is, and record its token's address.
 
         Raises:
             OSError: The process is none of the candidates, or has sent nothing.

@@ -1,19 +1,19 @@
-"""The gloo connections of one rank, and what it tells its peers outside of any exchange.
+"""Tracks a rank's gloo connections, and sends the messages that aren't part of any exchange.
 
-Three kinds of messages bypass the store, which may be slow, or gone with its host:
+Three kinds of messages bypass the store, which may be slow, or gone with its node:
 
-Heartbeats
-    A rank that has waited for a while asks its peer what it is doing.
-Notices
-    A rank that fails or leaves says why, once, and sends no envelope afterward. Its peer confirms
-    with a notice of its own, which is empty if it has nothing to say.
+Status messages
+    A rank that has waited for a while sends its peer a probe. The peer replies with its status.
+Exit messages
+    A rank that fails or exits sends the reason, once, and sends no envelope afterward. Its peer
+    confirms with its own exit message, which is empty if it has nothing to report.
 Forwarded causes
     A rank that hears of a failure passes the cause on immediately, even though it may not have
     failed yet itself. In a large job, that's how it reaches ranks with no link to the failed rank.
 
-A connection delivers in order, so a notice proves that everything before it has arrived. A failed
-rank therefore knows which envelopes it will ever get, and thus which payloads its peers post on an
-accelerator. The failed rank also knows when it can close a socket without losing data.
+A connection delivers in order, so an exit message proves that everything before it has arrived. A
+failed rank therefore knows which envelopes it will ever get, and thus which payloads its peers post
+on an accelerator. The failed rank also knows when it can close a socket without losing data.
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ from . import gloo
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-MAX_NOTICE_BYTES = 8 << 10
-MAX_HEARTBEAT_BYTES = 2 << 10
+MAX_EXIT_MESSAGE_BYTES = 8 << 10
+MAX_STATUS_MESSAGE_BYTES = 2 << 10
 
 _POLL_INTERVAL = 0.005  # In seconds.
 
@@ -37,7 +37,7 @@ class Links:
     """The connections of a private gloo backend. Any thread may use this.
 
     Attributes:
-        lock: The only lock of the links and of the heartbeat above them. It is reentrant, because a
+        lock: The one lock that the links and ``StatusProbe`` share. It is reentrant, because a
             signal handler may abort the group while its thread holds it.
     """
 
@@ -45,20 +45,20 @@ class Links:
         self.lock = threading.RLock()
         self._backend: Any = None  # A gloo.Backend while there are links.
         self._is_closed = False
-        self._heartbeats = gloo.SideChannels(gloo.HEARTBEAT_TAG, MAX_HEARTBEAT_BYTES)
-        self._notices = gloo.SideChannels(gloo.NOTICE_TAG, MAX_NOTICE_BYTES)
-        self._causes = gloo.SideChannels(gloo.CAUSE_TAG, MAX_NOTICE_BYTES)
-        self._own_notice: bytes | None = None
-        self._notified: set[int] = set()  # The peers that we've sent a notice or a confirmation.
-        self._received_notices: dict[int, bytes] = {}
+        self._status_messages = gloo.SideChannels(gloo.STATUS_TAG, MAX_STATUS_MESSAGE_BYTES)
+        self._exit_messages = gloo.SideChannels(gloo.EXIT_TAG, MAX_EXIT_MESSAGE_BYTES)
+        self._causes = gloo.SideChannels(gloo.CAUSE_TAG, MAX_EXIT_MESSAGE_BYTES)
+        self._local_exit_message: bytes | None = None
+        self._notified: set[int] = set()  # The peers that we've sent an exit message.
+        self._received_exit_messages: dict[int, bytes] = {}
 
     def __contains__(self, peer: int) -> bool:
-        return peer in self._notices.channels
+        return peer in self._exit_messages.channels
 
     @property
     def peers(self) -> list[int]:
         """The ranks to which this one has connected."""
-        return list(self._notices.channels)
+        return list(self._exit_messages.channels)
 
     def add(self, backend: gloo.Backend, peer: int) -> None:
         """Record that the backend has connected to ``peer``."""
@@ -67,42 +67,48 @@ class Links:
                 gloo.disconnect(backend, [peer])
                 return
             self._backend = backend
-            for channels in (self._heartbeats, self._notices, self._causes):
+            for channels in (self._status_messages, self._exit_messages, self._causes):
                 channels.add(backend, peer)
-            if self._own_notice is not None:  # The peer connected after we failed or exited.
-                self._send_notice_once(peer, self._own_notice)
+            if (
+                self._local_exit_message is not None
+            ):  # The peer connected after we failed or exited.
+                self._send_exit_message_once(peer, self._local_exit_message)
 
     def is_closed(self, peer: int) -> bool:
         """Return whether the connection to ``peer`` was open and has been closed."""
         with self.lock:
             return peer in self and gloo.is_closed(self._backend, peer)
 
-    def send_unless_leaving(
-        self, peer: int, channel: gloo.Channel, parts: Sequence[bytes | memoryview]
+    def send_unless_exiting(
+        self, peer: int, channel: gloo.Channel, segments: Sequence[bytes | memoryview]
     ) -> gloo.Handle | None:
-        """Send a message on another channel to ``peer``, unless either end has sent its notice."""
+        """Send to ``peer`` on another channel, unless either end has sent its exit message."""
         with self.lock:
-            if self._is_closed or peer in self._notified or self.notice_from(peer) is not None:
+            if (
+                self._is_closed
+                or peer in self._notified
+                or self.exit_message_from(peer) is not None
+            ):
                 return None
-            return channel.send(parts)
+            return channel.send(segments)
 
-    # ---- heartbeats ------------------------------------------------------------------------------
+    # ---- status messages -------------------------------------------------------------------------
 
-    def send_heartbeat(self, peer: int, data: bytes) -> bool:
-        """Send a question, or the answer to one. Return whether there is a link to ``peer``."""
+    def send_status_message(self, peer: int, data: bytes) -> bool:
+        """Send a status probe or reply. Return whether there is a link to ``peer``."""
         with self.lock:
             if peer not in self:
                 return False
-            self._heartbeats.channels[peer].send([data])
+            self._status_messages.channels[peer].send([data])
             return True
 
-    def receive_heartbeats(self) -> list[tuple[int, bytes]]:
-        """Return the heartbeats that have arrived, each with its sender."""
+    def receive_status_messages(self) -> list[tuple[int, bytes]]:
+        """Return the status probes and replies that have arrived, each with its sender."""
         with self.lock:
-            heartbeats = self._heartbeats.take_all()
-            for peer in heartbeats:
-                self._heartbeats.channels[peer].post_receives()
-        return list(heartbeats.items())
+            messages = self._status_messages.take_all()
+            for peer in messages:
+                self._status_messages.channels[peer].post_receives()
+        return list(messages.items())
 
     # ---- forwarded causes ------------------------------------------------------------------------
 
@@ -118,45 +124,45 @@ class Links:
         with self.lock:
             return self._causes.take_all()
 
-    # ---- notices ---------------------------------------------------------------------------------
+    # ---- exit messages ---------------------------------------------------------------------------
 
-    def send_notices(self, data: bytes) -> None:
-        """Send a notice to each peer that has not had one, including peers that connect later."""
+    def send_exit_messages(self, data: bytes) -> None:
+        """Send each peer at most one exit message, including peers that connect later."""
         with self.lock:
-            self._own_notice = self._own_notice or data
+            self._local_exit_message = self._local_exit_message or data
             for peer in self.peers:
-                self._send_notice_once(peer, data)
+                self._send_exit_message_once(peer, data)
 
-    def _send_notice_once(self, peer: int, data: bytes) -> None:
+    def _send_exit_message_once(self, peer: int, data: bytes) -> None:
         if peer not in self._notified and peer in self:
             self._notified.add(peer)
-            self._notices.channels[peer].send([data])
+            self._exit_messages.channels[peer].send([data])
 
-    def confirm_notices(self) -> dict[int, bytes]:
-        """Confirm the notices that have arrived, and return all that are not empty, by sender."""
+    def confirm_exit_messages(self) -> dict[int, bytes]:
+        """Confirm the exit messages that have arrived, and return the non-empty ones by sender."""
         with self.lock:
-            self._received_notices.update(self._notices.take_all())
-            for peer in self._received_notices.keys() - self._notified:
-                self._send_notice_once(peer, b"")
-            return {peer: notice for peer, notice in self._received_notices.items() if notice}
+            self._received_exit_messages.update(self._exit_messages.take_all())
+            for peer in self._received_exit_messages.keys() - self._notified:
+                self._send_exit_message_once(peer, b"")
+            return {peer: data for peer, data in self._received_exit_messages.items() if data}
 
-    def notice_from(self, peer: int) -> bytes | None:
-        """Return the notice of ``peer``, if it has arrived."""
+    def exit_message_from(self, peer: int) -> bytes | None:
+        """Return the exit message from ``peer``, if it has arrived."""
         with self.lock:
-            channel = self._notices.channels.get(peer)
+            channel = self._exit_messages.channels.get(peer)
             if channel is not None and channel.has_arrived():
-                self._received_notices[peer] = self._notices.take(peer)
-            return self._received_notices.get(peer)
+                self._received_exit_messages[peer] = self._exit_messages.take(peer)
+            return self._received_exit_messages.get(peer)
 
-    def wait_for_notice(self, peer: int, deadline: float) -> None:
-        """Wait for the notice of ``peer`` or the close of its connection, if there is a link.
+    def wait_for_exit_message(self, peer: int, deadline: float) -> None:
+        """If there's a link to ``peer``, wait for its exit message or for the link to close.
 
         Args:
             peer: The rank to wait for.
             deadline: The ``time.monotonic()`` value at which to give up.
         """
         while peer in self and time.monotonic() < deadline:
-            if self.notice_from(peer) is not None or self.is_closed(peer):
+            if self.exit_message_from(peer) is not None or self.is_closed(peer):
                 return
             time.sleep(_POLL_INTERVAL)
 
@@ -172,6 +178,6 @@ class Links:
         with self.lock:
             self.disconnect()
             self._is_closed = True
-            for channels in (self._heartbeats, self._notices, self._causes):
+            for channels in (self._status_messages, self._exit_messages, self._causes):
                 channels.clear()
             self._backend = None

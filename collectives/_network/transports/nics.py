@@ -1,4 +1,4 @@
-"""Lists the network addresses of this host, and tests those of other hosts."""
+"""Lists the network addresses of this node, and tests those of other nodes."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _RETRANSMIT_SECONDS = 1.0  # TCP repeats a lost connection request after this lo
 
 
 class InterfaceAddress(NamedTuple):
-    """An IP address of this host, and the name of its network interface."""
+    """An IP address of this node, and the name of its network interface."""
 
     interface: str
     address: str
@@ -54,12 +54,12 @@ def family_of(address: str) -> socket.AddressFamily:
 
 
 def is_loopback(address: str) -> bool:
-    """Return whether an IP address can only be reached from its own host."""
+    """Return whether an IP address can only be reached from its own node."""
     return address.startswith(("127.", "::ffff:127.")) or address == "::1"
 
 
 def is_local(address: str) -> bool:
-    """Return whether this host can listen on an IP address."""
+    """Return whether this node can listen on an IP address."""
     with suppress(OSError), socket.socket(family_of(address)) as probe:
         probe.bind((address, 0))
         return True
@@ -76,7 +76,7 @@ def resolve(name: str) -> list[str]:
 
 
 def source_address(destination: str) -> str | None:
-    """Return the address from which this host sends to an IP address, if it has a route."""
+    """Return the address from which this node sends to an IP address, if it has a route."""
     with suppress(OSError), socket.socket(family_of(destination), socket.SOCK_DGRAM) as probe:
         probe.connect((destination, 1))  # This sends nothing.
         return str(probe.getsockname()[0])
@@ -88,7 +88,7 @@ def list_addresses(*, with_link_local: bool = False) -> list[InterfaceAddress]:
 
     Args:
         with_link_local: Whether to include link-local IPv6 addresses, as in ``fe80::1%eth0``. gloo
-            can use them only if the interface has the same number on all hosts.
+            can use them only if the interface has the same number on all nodes.
     """
     if sys.platform != "linux":
         return []
@@ -160,7 +160,7 @@ def listen(addresses: Iterable[str], sockets: ExitStack) -> list[SocketAddress]:
 def probe(
     endpoints: Sequence[SocketAddress], timeout: float, *, needs_one: bool = False
 ) -> dict[SocketAddress, str]:
-    """Connect to endpoints on other hosts, all at once, and return the reason for each failure.
+    """Connect to endpoints on other nodes, all at once, and return the reason for each failure.
 
     Args:
         endpoints: Where to connect.
@@ -168,13 +168,13 @@ def probe(
         needs_one: Whether to stop early after a success. The remaining endpoints then get the time
             for a lost packet and for a few more round trips.
     """
-    own_addresses = {entry.address for entry in list_addresses()}
+    local_addresses = {entry.address for entry in list_addresses()}
     failures = {}
     start = time.monotonic()
     deadline = start + timeout
     with ExitStack() as sockets, selectors.DefaultSelector() as pending:
         for endpoint in endpoints:
-            failure = _check_remote(endpoint, own_addresses)
+            failure = _check_remote(endpoint, local_addresses)
             if failure:
                 failures[endpoint] = failure
                 continue
@@ -203,18 +203,18 @@ def probe(
     return failures
 
 
-def _check_remote(endpoint: SocketAddress, own_addresses: Collection[str]) -> str:
-    """Return why an endpoint from another rank cannot lead to its host, or an empty string."""
+def _check_remote(endpoint: SocketAddress, local_addresses: Collection[str]) -> str:
+    """Return why an endpoint from another rank cannot lead to its node, or an empty string."""
     try:
         address = ipaddress.ip_address(endpoint.address)
     except ValueError:
         return "not an IP address"
-    if "%" in endpoint.address:  # A scope names an interface of the other host.
+    if "%" in endpoint.address:  # A scope names an interface of the other node.
         return "not a global address"
     if not 0 < endpoint.port < 2**16:
         return "not a port"
-    # The connection would stay on this host. For example, docker0 has 172.17.0.1 everywhere.
-    if address.is_loopback or endpoint.address in own_addresses:
+    # The connection would stay on this node. For example, docker0 has 172.17.0.1 everywhere.
+    if address.is_loopback or endpoint.address in local_addresses:
         return "both hosts have this address"
     return ""
 

@@ -148,7 +148,7 @@ class PairwiseBackend:
         self._on_connect = on_connect
         self._listener = socket.create_server((address, 0), family=family_of(address), backlog=size)
         self._listener.settimeout(None)
-        self._own_address = SocketAddress(address, self._listener.getsockname()[1])
+        self._local_address = SocketAddress(address, self._listener.getsockname()[1])
         self._directory = _Directory("", [])
         self._has_started = False
         self._pairs: dict[int, _PairStore] = {}
@@ -211,7 +211,7 @@ class PairwiseBackend:
 
     def _share_ports(self, store: Store, deadline: float) -> _Directory:
         """Gather the ports on rank 0, which publishes them, compressed to a few bytes per rank."""
-        records.write_record(store, f"port/{self._rank}", self._own_address)
+        records.write_record(store, f"port/{self._rank}", self._local_address)
         if self._rank == 0:
             keys = [f"port/{rank}" for rank in range(self._size)]
             listeners = read_records(store, keys, SocketAddress, deadline, rank=0, num_pollers=1)

@@ -1,4 +1,4 @@
-"""Replaces the private gloo backend on macOS and Windows, with TCP sockets within one host.
+"""Replaces the private gloo backend on macOS and Windows, with TCP sockets within one node.
 
 There, gloo runs on libuv, which lacks three things that ``gloo.py`` relies on:
 
@@ -30,7 +30,7 @@ from ..._protocol.records import write_record
 from ..._protocol.transport import memory_of
 from ..._runtime.store import read_records
 from ..._runtime.timeouts import start_daemon
-from .address import one_host_address
+from .address import loopback_address
 from .gloo import PROBE_TAG
 from .nics import family_of
 
@@ -61,7 +61,7 @@ def required_settings() -> dict[str, str]:
     return {"host": _HOSTNAME} if REPLACES_GLOO else {}
 
 
-class LoopbackBackend:
+class TcpBackend:
     """A :class:`~.gloo.Backend` that connects to all other ranks, which must do the same.
 
     Raises:
@@ -80,11 +80,11 @@ class LoopbackBackend:
         self._wake_writer.settimeout(0)
         if self._wake_writer.family == socket.AF_INET:  # On Windows, TCP would delay the byte.
             self._wake_writer.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self._thread = start_daemon(self._serve, "collectives-loopback")
+        self._thread = start_daemon(self._run, "collectives-tcp")
 
-    def send(self, tensors: list[Tensor], peer: int, tag: int, /) -> _LoopbackWork:
+    def send(self, tensors: list[Tensor], peer: int, tag: int, /) -> _TcpWork:
         """Post a send. If it is small and first in its queue, wait until the kernel has it."""
-        work = _LoopbackWork(tensors[0], on_timeout=self._close)
+        work = _TcpWork(tensors[0], on_timeout=self._close)
         pair = self._pairs[peer]
         is_first = not pair.has_output
         pair.post_send(tag, work)
@@ -93,9 +93,9 @@ class LoopbackBackend:
             work.join(_HANDOVER_TIMEOUT)
         return work
 
-    def recv(self, tensors: list[Tensor], peer: int, tag: int, /) -> _LoopbackWork:
+    def recv(self, tensors: list[Tensor], peer: int, tag: int, /) -> _TcpWork:
         """Post a receive."""
-        work = _LoopbackWork(tensors[0], on_timeout=self._close)
+        work = _TcpWork(tensors[0], on_timeout=self._close)
         self._pairs[peer].post_receive(tag, work)
         return work
 
@@ -110,7 +110,7 @@ class LoopbackBackend:
         with self._lock, suppress(OSError):
             self._wake_writer.send(b"\0")
 
-    def _serve(self) -> None:
+    def _run(self) -> None:
         try:
             with selectors.DefaultSelector() as selector:
                 self._transfer_until_closed(selector)
@@ -127,7 +127,7 @@ class LoopbackBackend:
             selector.register(pair.socket, selectors.EVENT_READ, pair)
         selector.register(self._wake_reader, selectors.EVENT_READ)
         while open_pairs:
-            # This is read first, so that a notice that precedes the close is still written.
+            # Read this first, so that an exit message that precedes the close is still written.
             is_closing = self._is_closing
             for pair in open_pairs:
                 pair.write()
@@ -145,7 +145,7 @@ class LoopbackBackend:
                     pair.close()
 
 
-class _LoopbackWork:
+class _TcpWork:
     """One send or receive."""
 
     def __init__(self, tensor: Tensor, on_timeout: Callable[[], None]) -> None:
@@ -178,7 +178,7 @@ class _LoopbackWork:
 class _Pair:
     """The connection to one peer. The n-th message with a tag fills the n-th receive of that tag.
 
-    Any thread may post a send or a receive. Only the thread of the :class:`LoopbackBackend` calls
+    Any thread may post a send or a receive. Only the thread of the :class:`TcpBackend` calls
     :meth:`read`, :meth:`write` and :meth:`close`. Those three methods never wait for the peer.
     """
 
@@ -189,8 +189,8 @@ class _Pair:
         self._lock = lock
         self._is_closed = False
         # The buffers that remain to be written, each with its send, or with None for a header.
-        self._output: deque[tuple[memoryview, _LoopbackWork | None]] = deque()
-        self._receives: dict[int, deque[_LoopbackWork]] = defaultdict(deque)  # By tag.
+        self._output: deque[tuple[memoryview, _TcpWork | None]] = deque()
+        self._receives: dict[int, deque[_TcpWork]] = defaultdict(deque)  # By tag.
         # The messages that have arrived before their receive was posted, by tag.
         self._early: dict[int, deque[bytearray]] = defaultdict(deque)
         self._buffers = self._buffers_to_fill()
@@ -200,14 +200,14 @@ class _Pair:
     def has_output(self) -> bool:
         return bool(self._output)
 
-    def post_send(self, tag: int, work: _LoopbackWork) -> None:
+    def post_send(self, tag: int, work: _TcpWork) -> None:
         header = memoryview(_HEADER.pack(tag, len(work.memory)))
         with self._lock:
             if self._is_closed:
                 raise RuntimeError(_CLOSED)
             self._output.extend([(header, None), (work.memory, work)])
 
-    def post_receive(self, tag: int, work: _LoopbackWork) -> None:
+    def post_receive(self, tag: int, work: _TcpWork) -> None:
         with self._lock:
             # A peer may have sent its last message and exited before this rank asks for it.
             if self._is_closed and not self._early[tag]:
@@ -325,7 +325,7 @@ def _connect_all(store: Store, rank: int, size: int, deadline: float) -> dict[in
     Any process can connect, but only a peer can do so from the port that it holds and has
     published. So nothing is read from a stranger, and a stranger cannot make this rank wait.
     """
-    address = one_host_address()
+    address = loopback_address()
     family = family_of(address)
 
     def ports_of(peer: int) -> _Ports:

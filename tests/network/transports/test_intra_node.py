@@ -19,7 +19,7 @@ import torch
 from torch.distributed import FileStore  # type: ignore[attr-defined]  # not in __all__
 
 from collectives._network.transports import intra_node
-from collectives._network.transports.intra_node import SameHost, connect, host_identity
+from collectives._network.transports.intra_node import IntraNodeTransport, connect, node_identity
 from collectives._protocol.transport import (
     ConnectionLostError,
     Message,
@@ -33,14 +33,14 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 pytestmark = [
-    pytest.mark.skipif(not host_identity(), reason="needs Linux"),
+    pytest.mark.skipif(not node_identity(), reason="needs Linux"),
     pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning"),
     pytest.mark.usefixtures("readable_own_memory"),
 ]
 LARGE = 1 << 20
 
 
-def run(size: int, program: Callable[[int, SameHost], None]) -> None:
+def run(size: int, program: Callable[[int, IntraNodeTransport], None]) -> None:
     """Call ``program(rank, connections)`` on every rank."""
     store = single_process_store()
 
@@ -57,11 +57,11 @@ def data(size: int, value: int = 7) -> torch.Tensor:
     return torch.full((size,), value, dtype=torch.uint8)
 
 
-def send(host: SameHost, peer: int, tensor: torch.Tensor) -> list[Work]:
+def send(host: IntraNodeTransport, peer: int, tensor: torch.Tensor) -> list[Work]:
     return host.post([Message(tensor, peer, receive=False)])[0]
 
 
-def receive(host: SameHost, peer: int, tensor: torch.Tensor) -> list[Work]:
+def receive(host: IntraNodeTransport, peer: int, tensor: torch.Tensor) -> list[Work]:
     return host.post([Message(tensor, peer, receive=True)])[0]
 
 
@@ -74,7 +74,7 @@ def wait(works: list[Work], seconds: float = 20) -> None:
 def test_messages_match_by_order_and_complete_in_any_order(size: int) -> None:
     lengths = [0, 1, 5000, LARGE, 99, 99, 70 << 20 if size == 2 else LARGE]
 
-    def program(rank: int, host: SameHost) -> None:
+    def program(rank: int, host: IntraNodeTransport) -> None:
         pairs = [(peer, index) for index in range(len(lengths)) for peer in host.connections]
         received = {pair: data(lengths[pair[1]], 0) for pair in pairs}
         works = []
@@ -94,7 +94,7 @@ def test_messages_match_by_order_and_complete_in_any_order(size: int) -> None:
 def test_frames_that_do_not_fit_into_the_socket_are_sent_later() -> None:
     ahead, count = threading.Event(), 5000
 
-    def program(rank: int, host: SameHost) -> None:
+    def program(rank: int, host: IntraNodeTransport) -> None:
         if rank == 0:
             works = [work for i in range(count) for work in send(host, 1, data(1, i % 251))]
             host.send_envelope(1, [b"last"])
@@ -115,7 +115,7 @@ def test_frames_that_do_not_fit_into_the_socket_are_sent_later() -> None:
 
 
 def test_size_mismatch_raises() -> None:
-    def program(rank: int, host: SameHost) -> None:
+    def program(rank: int, host: IntraNodeTransport) -> None:
         if rank == 0:
             send(host, 1, data(4))
         else:
@@ -129,7 +129,7 @@ def test_local_error_is_not_blamed_on_the_peer(monkeypatch: pytest.MonkeyPatch) 
     def deny(*_: int) -> None:
         raise PermissionError(errno.EPERM, "denied")
 
-    def program(rank: int, host: SameHost) -> None:
+    def program(rank: int, host: IntraNodeTransport) -> None:
         if rank == 0:
             send(host, 1, data(4))
         else:
@@ -141,7 +141,7 @@ def test_local_error_is_not_blamed_on_the_peer(monkeypatch: pytest.MonkeyPatch) 
 
 
 def test_wait_ends_on_timeout_and_on_abort() -> None:
-    def program(rank: int, host: SameHost) -> None:
+    def program(rank: int, host: IntraNodeTransport) -> None:
         if rank == 0:
             with pytest.raises(TransportTimeoutError):
                 wait(receive(host, 1, data(4)), seconds=0.1)
@@ -184,7 +184,7 @@ def test_killed_peer_is_detected_despite_a_surviving_child(
 
 
 def test_peer_that_exits_with_an_unread_envelope_is_lost_after_its_last_envelope() -> None:
-    hosts: dict[int, SameHost] = {}
+    hosts: dict[int, IntraNodeTransport] = {}
     run(2, hosts.__setitem__)
     hosts[0].send_envelope(1, [b"unread"])
     hosts[1].send_envelope(0, [b"last"])
@@ -196,7 +196,7 @@ def test_peer_that_exits_with_an_unread_envelope_is_lost_after_its_last_envelope
 
 def test_peer_is_lost_if_every_read_reports_a_reset() -> None:
     """This is what gVisor does in the previous test."""
-    hosts: dict[int, SameHost] = {}
+    hosts: dict[int, IntraNodeTransport] = {}
     run(2, hosts.__setitem__)
     errors = [*[ConnectionResetError] * 10_000, AssertionError("the rank keeps reading")]
     hosts[1].connections[0].socket.close()
@@ -215,7 +215,7 @@ def test_payloads_use_gloo_if_remote_reads_are_denied(
     answers = iter([False])
     monkeypatch.setattr(intra_node, "_is_readable", lambda *_: next(answers, True))
 
-    def program(rank: int, host: SameHost) -> None:
+    def program(rank: int, host: IntraNodeTransport) -> None:
         large = Message(data(LARGE), (rank + 1) % size, receive=False)
         assert host.post([large]) == ([], [large])
         host.send_envelope((rank + 1) % size, [b"envelope"])
@@ -243,7 +243,7 @@ def test_foreign_process_cannot_pose_as_a_rank(size: int, monkeypatch: pytest.Mo
             assert os.waitpid(child, 0)[1] == 0
         return endpoint
 
-    def program(rank: int, host: SameHost) -> None:
+    def program(rank: int, host: IntraNodeTransport) -> None:
         secret = data(4, 0)
         wait(send(host, (rank + 1) % size, data(4)) + receive(host, (rank - 1) % size, secret))
         assert secret.tolist() == [7] * 4
@@ -257,6 +257,8 @@ def test_foreign_process_cannot_pose_as_a_rank(size: int, monkeypatch: pytest.Mo
             assert intruder.recv(100) == b""
 
 
-def test_environment_variable_disables_same_host_transport(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_environment_variable_disables_intra_node_transport(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setenv("COLLECTIVES_SAME_HOST", "off")
-    assert host_identity() == ""
+    assert node_identity() == ""

@@ -153,7 +153,7 @@ def test_rank_that_has_failed_tells_a_peer_that_connects_later(rank: int) -> Non
     mock.patch.object(Links, "forward_cause").start()
     dist.barrier()
     if rank == 2:
-        connection.leave("raised ValueError", outcome="failed")
+        connection.report_exit("raised ValueError", outcome="failed")
     dist.barrier()
     if rank == 0:
         with pytest.raises(PeerLost, match="rank 2 raised ValueError"):
@@ -173,9 +173,9 @@ def test_strangers_cannot_start_a_connection_or_block_the_listener(rank: int) ->
         encode(_Message(token, 4, "0/0", "00")),
         encode(_Message(token, opposite, "0/0", "not hex")),
     ]
-    with socket.create_connection(backend._own_address):  # This one never sends anything.
+    with socket.create_connection(backend._local_address):  # This one never sends anything.
         for message in messages:
-            with socket.create_connection(backend._own_address) as sock:
+            with socket.create_connection(backend._local_address) as sock:
                 sock.sendall(message)
                 sock.shutdown(socket.SHUT_WR)
                 assert sock.recv(1) == b""
@@ -222,7 +222,11 @@ def test_polling_idle_links_makes_no_python_call_per_link() -> None:
         backend: gloo.Backend = mock.Mock()
         for peer in range(num_links):
             links.add(backend, peer)
-        receivers = (links.receive_heartbeats, links.confirm_notices, links.receive_causes)
+        receivers = (
+            links.receive_status_messages,
+            links.confirm_exit_messages,
+            links.receive_causes,
+        )
         return sum(map(count_calls, receivers))
 
     assert poll(100) == poll(1)

@@ -26,7 +26,7 @@ from torch.distributed import FileStore, Store  # type: ignore[attr-defined]  # 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring
 from collectives._network.transports import gloo, tcp
-from collectives._network.transports.tcp import LoopbackBackend
+from collectives._network.transports.tcp import TcpBackend
 from collectives._protocol.records import parse, write_record
 from collectives.errors import ContextError, ExchangeTimeout, PeerLost
 from tests.support.transports import use_transport
@@ -35,7 +35,7 @@ SECONDS = 20
 TIMEOUT = timedelta(seconds=SECONDS)
 LARGE = 1 << 24  # No kernel buffers this many floats.
 
-Connect = Callable[[int, int], LoopbackBackend]
+Connect = Callable[[int, int], TcpBackend]
 
 
 @pytest.fixture
@@ -48,8 +48,8 @@ def connect(store: Store) -> Iterator[Connect]:
     """Return a function that creates the backend of one rank. Its thread must end with it."""
     backends = []
 
-    def create(rank: int, size: int) -> LoopbackBackend:
-        backend = LoopbackBackend(store, rank, size, SECONDS)
+    def create(rank: int, size: int) -> TcpBackend:
+        backend = TcpBackend(store, rank, size, SECONDS)
         backends.append(backend)
         return backend
 
@@ -60,19 +60,19 @@ def connect(store: Store) -> Iterator[Connect]:
         assert not backend._thread.is_alive()
 
 
-def connect_all(connect: Connect, size: int) -> list[LoopbackBackend]:
+def connect_all(connect: Connect, size: int) -> list[TcpBackend]:
     with ThreadPoolExecutor(size) as pool:
         return list(pool.map(connect, range(size), [size] * size))
 
 
-def wait_until_closed(backend: LoopbackBackend, peer: int) -> None:
+def wait_until_closed(backend: TcpBackend, peer: int) -> None:
     deadline = time.monotonic() + SECONDS
     while not gloo.is_closed(backend, peer):  # type: ignore[arg-type]
         assert time.monotonic() < deadline
         time.sleep(0.01)
 
 
-def check_ring(backends: list[LoopbackBackend], length: int = 3) -> None:
+def check_ring(backends: list[TcpBackend], length: int = 3) -> None:
     size = len(backends)
     results = [torch.zeros(length) for _ in backends]
     works = []
@@ -290,13 +290,13 @@ def test_wait_for_a_rank_that_never_connects_ends_and_names_it(store: Store) -> 
     threads = set(threading.enumerate())
     write_record(store, "ports/1", tcp._Ports(listening=1, outgoing=[1]))
     with pytest.raises(TimeoutError, match="rank 1 did not connect"):
-        LoopbackBackend(store, 0, 2, timeout=0.2)
+        TcpBackend(store, 0, 2, timeout=0.2)
     assert set(threading.enumerate()) <= threads
 
 
 def test_longest_timeout_is_accepted(store: Store) -> None:
     with ThreadPoolExecutor() as pool:
-        backends = list(pool.map(lambda rank: LoopbackBackend(store, rank, 2, 1e8), range(2)))
+        backends = list(pool.map(lambda rank: TcpBackend(store, rank, 2, 1e8), range(2)))
     work = backends[0].recv([torch.zeros(1)], 1, 0)
     threading.Timer(0.1, backends[1]._close).start()
     with pytest.raises(RuntimeError, match="closed"):
@@ -304,7 +304,7 @@ def test_longest_timeout_is_accepted(store: Store) -> None:
 
 
 @pytest.mark.ranks(2, 3)
-def test_several_hosts_get_a_clear_error(rank: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_multiple_nodes_get_a_clear_error(rank: int, monkeypatch: pytest.MonkeyPatch) -> None:
     use_transport("sockets", monkeypatch)
     monkeypatch.setattr(tcp, "_HOSTNAME", "desk" if rank == 1 else "laptop")
     message = "host is 'desk' there and 'laptop' here.*run all ranks on one host"
@@ -317,7 +317,7 @@ def test_several_hosts_get_a_clear_error(rank: int, monkeypatch: pytest.MonkeyPa
 def test_connection_failure_does_not_blame_gloo(rank: int, monkeypatch: pytest.MonkeyPatch) -> None:
     use_transport("sockets", monkeypatch)
     if rank == 1:  # This address is reserved for documentation.
-        monkeypatch.setattr(tcp, "one_host_address", lambda: "192.0.2.1")
+        monkeypatch.setattr(tcp, "loopback_address", lambda: "192.0.2.1")
     expected = ContextError if rank == 1 else PeerLost
     with pytest.raises(expected, match=r"over the loopback interface.*must run on one host"):
         Exchange(Ring, RawDDPAdapter()).shift(torch.ones(1))

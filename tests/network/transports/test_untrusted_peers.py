@@ -19,7 +19,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from collectives._network.transports import intra_node
-from collectives._network.transports.intra_node import SameHost, connect, host_identity
+from collectives._network.transports.intra_node import IntraNodeTransport, connect, node_identity
 from collectives._protocol.transport import (
     MAX_EAGER_BYTES,
     MAX_HEADER_BYTES,
@@ -31,7 +31,7 @@ from collectives._runtime.store import single_process_store
 from collectives.errors import MalformedRecord
 
 pytestmark = [
-    pytest.mark.skipif(not host_identity(), reason="needs Linux"),
+    pytest.mark.skipif(not node_identity(), reason="needs Linux"),
     pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning"),
     pytest.mark.usefixtures("readable_own_memory"),
 ]
@@ -133,7 +133,7 @@ def test_socket_of_someone_else_is_told_nothing(owner: str, reads: list[int]) ->
 
 
 @pytest.mark.parametrize("name", ["/tmp/.X11-unix/X0", "a" * 200, "\0", TOKEN + "\n"])
-def test_name_of_another_program_is_refused(name: str) -> None:
+def test_name_of_another_program_is_rejected(name: str) -> None:
     with pytest.raises(MalformedRecord, match=r"'listen/0' that rank 1 read .* expected a token"):
         connect(forged_store(0, [name, os.getpid()]), 1, range(2), 20)
 
@@ -209,13 +209,13 @@ OFFER = b"P" + intra_node._LOCATION.pack(ctypes.addressof(SECRET), 32)
 
 
 @contextmanager
-def connected() -> Iterator[tuple[SameHost, socket.socket]]:
+def connected() -> Iterator[tuple[IntraNodeTransport, socket.socket]]:
     """Yield the connections of rank 0, and the raw socket of rank 1."""
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with ours, theirs:
         ours.settimeout(0)
         connection = intra_node._PeerSocket(0, 1, os.getpid(), ours)
-        yield SameHost({1: connection}, remote_reads=True), theirs
+        yield IntraNodeTransport({1: connection}, remote_reads=True), theirs
 
 
 BAD_FRAMES = {
@@ -248,7 +248,9 @@ def test_longest_envelope_arrives() -> None:
     envelope = os.urandom(MAX_HEADER_BYTES + MAX_EAGER_BYTES)
     with connected() as (host, peer), ThreadPoolExecutor(1) as pool:
         peer.settimeout(0)
-        sender = SameHost({0: intra_node._PeerSocket(1, 0, os.getpid(), peer)}, remote_reads=True)
+        sender = IntraNodeTransport(
+            {0: intra_node._PeerSocket(1, 0, os.getpid(), peer)}, remote_reads=True
+        )
         sender.send_envelope(0, [envelope])
         host.send_envelope(1, [b"reply"])
         reply = pool.submit(sender.receive_envelope, 0, time.monotonic() + 20)

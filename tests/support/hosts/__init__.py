@@ -1,4 +1,4 @@
-"""Several hosts on one Linux machine, with a network that can be slow or broken. ::
+"""Several nodes on one Linux machine, with a network that can be slow or broken. ::
 
     with Cluster(4, delay_ms=50) as cluster:
         job = cluster.ranks(program)  # A function, or arguments for Python.
@@ -16,10 +16,10 @@ marker ``hosts``. ``python -m tests.support.hosts --help`` shows how to run a sc
   an interpreter does. It reports through its output, its exit code and ``cluster.directory``.
 - A rank can also return values with ``record``, and ``count_resources`` measures what it's using.
 - ``LocalHost`` runs a single-node job without root. ``tests/scale`` uses both for large jobs.
-- All hosts share one clock, kernel and file system, so ``time.monotonic()`` is comparable.
+- All nodes share one clock, kernel and file system, so ``time.monotonic()`` is comparable.
 - Delayed links have an MTU of 64,000, so measure loss without a delay. Their copying dominates
   messages of many MiB.
-- The CUDA emulator works across the hosts if every rank of the job uses its own device index. Its
+- The CUDA emulator works across the nodes if every rank of the job uses its own device index. Its
   NCCL does not use this network, but the envelopes and the store do.
 """
 

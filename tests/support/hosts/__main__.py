@@ -17,7 +17,7 @@ def parse_options() -> argparse.Namespace:
         epilog="Example: %(prog)s --delay-ms 25 torchrun -m collectives doctor",
     )
     parser.add_argument("--hosts", type=int, default=2)
-    parser.add_argument("--ranks-per-host", type=int, default=1)
+    parser.add_argument("--ranks-per-node", type=int, default=1)
     parser.add_argument("--delay-ms", type=float, help="the one-way delay")
     parser.add_argument("--megabits", type=float, help="the bandwidth of each interface")
     parser.add_argument("--loss-percent", type=float)
@@ -37,8 +37,8 @@ def launch(cluster: Cluster, options: argparse.Namespace) -> Job:
     if options.launcher == "lightning":
         return cluster.lightning(arguments)
     if options.launcher == "torchrun":
-        return cluster.torchrun(arguments, options.ranks_per_host)
-    return cluster.ranks(arguments, options.ranks_per_host)
+        return cluster.torchrun(arguments, options.ranks_per_node)
+    return cluster.ranks(arguments, options.ranks_per_node)
 
 
 def main() -> int:

@@ -33,7 +33,7 @@ Variables = Mapping[str, object]
 
 _ROOT = Path(__file__).parents[3]
 _INPUT_HOOK = "{ type filter hook input priority 0; }"
-# These describe the machine or the job in which the tests run, so the hosts do not inherit them.
+# These describe the machine or the job in which the tests run, so the nodes do not inherit them.
 _FOREIGN_VARIABLES = (
     *("RANK", "WORLD_SIZE", "LOCAL_", "NODE_RANK", "GROUP_", "MASTER_", "TORCHELASTIC_", "PET_"),
     *("SLURM_", "OMPI_", "PMI", "MPI_", "KUBERNETES_", "GLOO_SOCKET_", "NCCL_SOCKET_"),
@@ -41,18 +41,18 @@ _FOREIGN_VARIABLES = (
 
 
 class Cluster:
-    """Hosts named host0, host1 and so on, which exist inside a ``with`` block.
+    """Nodes named host0, host1 and so on, which exist inside a ``with`` block.
 
     Leaving the block kills their processes and deletes :attr:`directory`, which holds the output.
 
     Args:
-        size: The number of hosts.
-        interfaces: The number of interfaces per host. Each of eth0, eth1 and so on has its own
+        size: The number of nodes.
+        interfaces: The number of interfaces per node. Each of eth0, eth1 and so on has its own
             switch.
         ipv6: Whether the interfaces have only IPv6 addresses.
-        own_address: What a host's own name resolves to on that host, such as ``"127.0.1.1"``. An
+        own_address: What a node's own name resolves to on that node, such as ``"127.0.1.1"``. An
             empty string means that it does not resolve. By default, it is the address of eth0.
-        delay_ms: The one-way delay between two hosts. With ``None``, the links run in the kernel
+        delay_ms: The one-way delay between two nodes. With ``None``, the links run in the kernel
             and :meth:`set_delay` is not available.
     """
 
@@ -75,7 +75,7 @@ class Cluster:
         self._delay_ms = delay_ms
         self._prefix = new_prefix()
         self._switch = Namespace(f"{self._prefix}switch")
-        self._hosts = [Namespace(f"{self._prefix}{host}") for host in range(size)]
+        self._nodes = [Namespace(f"{self._prefix}{node}") for node in range(size)]
         self._delay_lines: list[_DelayLine] = []
         self._processes: list[Process] = []
         self._cleanup = ExitStack()
@@ -97,55 +97,55 @@ class Cluster:
             for process in self._processes:
                 process.wait()
 
-    def address(self, host: int, interface: int = 0) -> str:
-        """Return the IP address of a host."""
+    def address(self, node: int, interface: int = 0) -> str:
+        """Return the IP address of a node."""
         if self.ipv6:
-            return f"fd77:{interface + 1}::{host + 1}"
-        return f"10.77.{interface}.{host + 1}"
+            return f"fd77:{interface + 1}::{node + 1}"
+        return f"10.77.{interface}.{node + 1}"
 
-    def run(self, host: int, *command: object) -> str:
-        """Run a network tool such as ``ss`` or ``sysctl`` on a host, and return its output."""
-        return self._hosts[host].run(*command)
+    def run(self, node: int, *command: object) -> str:
+        """Run a network tool such as ``ss`` or ``sysctl`` on a node, and return its output."""
+        return self._nodes[node].run(*command)
 
-    def pids(self, host: int) -> list[int]:
-        """Return the IDs of the processes on a host."""
-        return self._hosts[host].pids()
+    def pids(self, node: int) -> list[int]:
+        """Return the IDs of the processes on a node."""
+        return self._nodes[node].pids()
 
     # ---- launching -------------------------------------------------------------------------------
 
-    def start(self, host: int, program: Program, env: Variables | None = None) -> Job:
-        """Run a command or a function on a host. The working directory is :attr:`directory`."""
-        return Job([self._start(host, program, env or {})])
+    def start(self, node: int, program: Program, env: Variables | None = None) -> Job:
+        """Run a command or a function on a node. The working directory is :attr:`directory`."""
+        return Job([self._start(node, program, env or {})])
 
     def torchrun(
         self,
         arguments: Arguments,
-        ranks_per_host: int = 1,
+        ranks_per_node: int = 1,
         env: Variables | None = None,
         options: Sequence[str] | None = None,
     ) -> Job:
-        """Run torchrun on every host. ``options`` replace those of the static rendezvous."""
+        """Run torchrun on every node. ``options`` replace those of the static rendezvous."""
         launcher = [sys.executable, "-m", "torch.distributed.run"]
-        sizes = [f"--nnodes={self.size}", f"--nproc-per-node={ranks_per_host}"]
+        sizes = [f"--nnodes={self.size}", f"--nproc-per-node={ranks_per_node}"]
         processes = []
-        for host in range(self.size):
-            rendezvous = options or [f"--node-rank={host}", f"--master-addr={self.address(0)}"]
+        for node in range(self.size):
+            rendezvous = options or [f"--node-rank={node}", f"--master-addr={self.address(0)}"]
             command = [*launcher, *sizes, *rendezvous, *arguments]
-            processes.append(self._start(host, command, env or {}))
+            processes.append(self._start(node, command, env or {}))
         return Job(processes)
 
     def lightning(self, arguments: Program, env: Variables | None = None) -> Job:
-        """Start one process per host, as for ``Trainer(num_nodes=...)`` without a launcher."""
+        """Start one process per node, as for ``Trainer(num_nodes=...)`` without a launcher."""
         processes = []
-        for host in range(self.size):
-            variables = {**self._master(), "NODE_RANK": host, **(env or {})}
-            processes.append(self._start(host, _in_python(arguments), variables))
+        for node in range(self.size):
+            variables = {**self._master(), "NODE_RANK": node, **(env or {})}
+            processes.append(self._start(node, _in_python(arguments), variables))
         return Job(processes)
 
     def ranks(
         self,
         program: Program,
-        ranks_per_host: int = 1,
+        ranks_per_node: int = 1,
         env: Variables | None = None,
         slurm: bool = False,
         *,
@@ -157,25 +157,25 @@ class Cluster:
 
         Args:
             program: A function, or the arguments for Python.
-            ranks_per_host: The number of ranks on each host.
+            ranks_per_node: The number of ranks on each node.
             env: Further environment variables.
             slurm: Whether to set SLURM's variables instead of ``RANK``, ``WORLD_SIZE`` and
                 ``LOCAL_RANK``.
-            world_size: The total number of ranks, if the last host isn't full. For example, 33
-                ranks with ``ranks_per_host=8`` leave a single rank on the fifth host.
+            world_size: The total number of ranks, if the last node isn't full. For example, 33
+                ranks with ``ranks_per_node=8`` leave a single rank on the fifth node.
             max_files: Each rank's limit on open files, like ``ulimit -n``.
             quick_exit: Whether a function's process exits right after its exit handlers, without
                 running destructors or unloading modules. This saves time in a large job.
         """
         if world_size is None:
-            world_size = self.size * ranks_per_host
-        if math.ceil(world_size / ranks_per_host) != self.size:
+            world_size = self.size * ranks_per_node
+        if math.ceil(world_size / ranks_per_node) != self.size:
             raise ValueError(
-                f"{world_size} ranks with {ranks_per_host} per host don't match {self.size} hosts"
+                f"{world_size} ranks with {ranks_per_node} per node don't match {self.size} nodes"
             )
         processes = []
         for rank in range(world_size):
-            host, local_rank = divmod(rank, ranks_per_host)
+            node, local_rank = divmod(rank, ranks_per_node)
             place: Variables = {"RANK": rank, "WORLD_SIZE": world_size, "LOCAL_RANK": local_rank}
             if slurm:
                 place = {
@@ -183,14 +183,14 @@ class Cluster:
                     "SLURM_JOB_NAME": "test",
                     "SLURM_NNODES": self.size,
                     "SLURM_NTASKS": world_size,
-                    "SLURM_NTASKS_PER_NODE": ranks_per_host,
-                    "SLURM_NODEID": host,
+                    "SLURM_NTASKS_PER_NODE": ranks_per_node,
+                    "SLURM_NODEID": node,
                     "SLURM_PROCID": rank,
                     "SLURM_LOCALID": local_rank,
                 }
             variables = {**self._master(), **place, **(env or {})}
             process = self._start(
-                host, _in_python(program), variables, max_files=max_files, quick_exit=quick_exit
+                node, _in_python(program), variables, max_files=max_files, quick_exit=quick_exit
             )
             processes.append(process)
         return Job(processes)
@@ -198,7 +198,7 @@ class Cluster:
     # ---- faults ----------------------------------------------------------------------------------
 
     def set_delay(self, milliseconds: float) -> None:
-        """Set the one-way delay between any two hosts."""
+        """Set the one-way delay between any two nodes."""
         if self._delay_ms is None:
             raise RuntimeError("set_delay needs a Cluster with delay_ms=, which may be 0")
         for line in self._delay_lines:
@@ -207,40 +207,40 @@ class Cluster:
     def set_bandwidth(self, megabits: float) -> None:
         """Limit what each interface sends, in Mbit/s."""
         limit = f"root tbf rate {megabits}mbit burst 128k limit 32m".split()
-        for host in self._hosts:
+        for node in self._nodes:
             for interface in range(self.interfaces):
-                host.run("tc", "qdisc", "replace", "dev", f"eth{interface}", *limit)
+                node.run("tc", "qdisc", "replace", "dev", f"eth{interface}", *limit)
 
     def set_loss(self, percent: float) -> None:
         """Drop this share of all packets at random."""
-        for host in range(self.size):
-            self._drop(host, f"numgen random mod 10000 < {round(100 * percent)}")
+        for node in range(self.size):
+            self._drop(node, f"numgen random mod 10000 < {round(100 * percent)}")
 
     def partition(self, first: int, second: int) -> None:
-        """Silently drop all packets between two hosts."""
+        """Silently drop all packets between two nodes."""
         family = "ip6" if self.ipv6 else "ip"
         for interface in range(self.interfaces):
             self._drop(first, f"{family} saddr {self.address(second, interface)}")
             self._drop(second, f"{family} saddr {self.address(first, interface)}")
 
-    def disconnect(self, host: int) -> None:
-        """Silently drop all packets from and to a host, which keeps running."""
+    def disconnect(self, node: int) -> None:
+        """Silently drop all packets from and to a node, which keeps running."""
         for other in range(self.size):
-            if other != host:
-                self.partition(host, other)
+            if other != node:
+                self.partition(node, other)
 
-    def power_off(self, host: int) -> None:
-        """Kill a host's processes without letting a FIN or RST reach its peers."""
-        self.disconnect(host)
-        self._hosts[host].kill_processes()
+    def power_off(self, node: int) -> None:
+        """Kill a node's processes without letting a FIN or RST reach its peers."""
+        self.disconnect(node)
+        self._nodes[node].kill_processes()
 
     def heal(self) -> None:
         """Undo :meth:`set_loss`, :meth:`partition` and :meth:`disconnect`."""
-        for host in self._hosts:
-            host.run("nft", "flush chain inet faults input")
+        for node in self._nodes:
+            node.run("nft", "flush chain inet faults input")
 
     def firewall(
-        self, host: int, ports: str, interface: str = "eth*", verdict: str = "drop"
+        self, node: int, ports: str, interface: str = "eth*", verdict: str = "drop"
     ) -> None:
         """Admit new TCP connections only to ``ports``, such as ``"29500, 40000-40100"``."""
         is_new = f'iifname "{interface}" tcp flags & (syn|ack) == syn'
@@ -249,13 +249,13 @@ class Cluster:
             f"add chain inet firewall input {_INPUT_HOOK}",
             f"add rule inet firewall input {is_new} tcp dport != {{ {ports} }} {verdict}",
         ]
-        self._hosts[host].run("nft", "; ".join(rules))
+        self._nodes[node].run("nft", "; ".join(rules))
 
-    def _drop(self, host: int, match: str) -> None:
+    def _drop(self, node: int, match: str) -> None:
         """Drop packets as they arrive, so that their sender gets no error from its own kernel."""
         # Like ARP, neighbor discovery must pass, or the sender would get "No route to host".
         is_data = 'iifname "eth*" meta l4proto != ipv6-icmp'
-        self.run(host, "nft", f"add rule inet faults input {is_data} {match} drop")
+        self.run(node, "nft", f"add rule inet faults input {is_data} {match} drop")
 
     # ---- building --------------------------------------------------------------------------------
 
@@ -268,38 +268,38 @@ class Cluster:
             raise RuntimeError(reason)
         remove_leftovers()
         self._create_directory()
-        for namespace in (self._switch, *self._hosts):
+        for namespace in (self._switch, *self._nodes):
             self._cleanup.callback(namespace.delete)
             namespace.create()
         for interface in range(self.interfaces):
             self._switch.ip(f"link add name switch{interface} up type bridge")
         # Without DNS, a name that is not in /etc/hosts fails at once.
         (self.directory / "nsswitch.conf").write_text("passwd: files\ngroup: files\nhosts: files\n")
-        for host in range(self.size):
-            self._write_hosts_file(host)
+        for node in range(self.size):
+            self._write_hosts_file(node)
             self.run(
-                host, "nft", f"add table inet faults; add chain inet faults input {_INPUT_HOOK}"
+                node, "nft", f"add table inet faults; add chain inet faults input {_INPUT_HOOK}"
             )
             for interface in range(self.interfaces):
-                self._plug_in(host, interface)
+                self._plug_in(node, interface)
 
-    def _write_hosts_file(self, host: int) -> None:
+    def _write_hosts_file(self, node: int) -> None:
         lines = ["127.0.0.1 localhost\n", "::1 localhost\n"]
         for other in range(self.size):
             address = self.address(other)
-            if other == host and self._own_address is not None:
+            if other == node and self._own_address is not None:
                 address = self._own_address
             if address:
                 lines.append(f"{address} host{other}\n")
             if not self.ipv6:
                 # TCPStore warns about every connection whose IPv4-mapped address has no name.
                 lines.append(f"::ffff:{self.address(other)} host{other}-mapped\n")
-        (self.directory / f"hosts{host}").write_text("".join(lines))
+        (self.directory / f"hosts{node}").write_text("".join(lines))
 
-    def _plug_in(self, host: int, interface: int) -> None:
-        namespace = self._hosts[host]
+    def _plug_in(self, node: int, interface: int) -> None:
+        namespace = self._nodes[node]
         name = f"eth{interface}"
-        port = f"h{host}e{interface}"
+        port = f"h{node}e{interface}"
         if self._delay_ms is None:
             mtu = 1500
             self._switch.ip(f"link add name {port} type veth peer name new")
@@ -313,7 +313,7 @@ class Cluster:
         self._switch.ip(f"link set {port} mtu {mtu} master switch{interface} up")
         namespace.ip(f"link set {name} mtu {mtu} txqueuelen 10000 addrgenmode none")
         suffix = "/64 nodad" if self.ipv6 else "/24"
-        namespace.ip(f"address add dev {name} {self.address(host, interface)}{suffix}")
+        namespace.ip(f"address add dev {name} {self.address(node, interface)}{suffix}")
         namespace.ip(f"link set {name} up")
 
     # ---- processes -------------------------------------------------------------------------------
@@ -323,7 +323,7 @@ class Cluster:
 
     def _start(
         self,
-        host: int,
+        node: int,
         program: Program,
         variables: Variables,
         *,
@@ -331,7 +331,7 @@ class Cluster:
         quick_exit: bool = False,
     ) -> Process:
         process = Process(
-            main=partial(self._run_on_host, host, program, variables, max_files),
+            main=partial(self._run_on_node, node, program, variables, max_files),
             log=self.directory / f"{len(self._processes)}.log",
             foreign_descriptors=self._foreign_descriptors,
             quick_exit=quick_exit,
@@ -339,10 +339,10 @@ class Cluster:
         self._processes.append(process)
         return process
 
-    def _run_on_host(
-        self, host: int, program: Program, variables: Variables, max_files: int | None
+    def _run_on_node(
+        self, node: int, program: Program, variables: Variables, max_files: int | None
     ) -> None:
-        self._enter_host(host)
+        self._enter_node(node)
         os.chdir(self.directory)
         _set_environment(variables)
         if callable(program):
@@ -353,17 +353,17 @@ class Cluster:
             _limit_open_files(max_files, inherited=0)
             os.execvp(program[0], [str(argument) for argument in program])
 
-    def _enter_host(self, host: int) -> None:
+    def _enter_node(self, node: int) -> None:
         files = {
-            "/etc/hosts": self.directory / f"hosts{host}",
+            "/etc/hosts": self.directory / f"hosts{node}",
             "/etc/nsswitch.conf": self.directory / "nsswitch.conf",
         }
-        self._hosts[host].enter(files)
-        socket.sethostname(f"host{host}")
+        self._nodes[node].enter(files)
+        socket.sethostname(f"host{node}")
 
 
 class LocalHost(Cluster):
-    """A single host that is simply this machine, so it doesn't need root.
+    """A single node that is simply this machine, so it doesn't need root.
 
     It can launch jobs like any cluster, but it has no separate network to slow down or break.
     """
@@ -371,8 +371,8 @@ class LocalHost(Cluster):
     def __init__(self) -> None:
         super().__init__(1)
 
-    def address(self, host: int, interface: int = 0) -> str:
-        del host, interface
+    def address(self, node: int, interface: int = 0) -> str:
+        del node, interface
         return "127.0.0.1"
 
     def _build(self) -> None:
@@ -385,8 +385,8 @@ class LocalHost(Cluster):
             with suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)
 
-    def _enter_host(self, host: int) -> None:
-        del host
+    def _enter_node(self, node: int) -> None:
+        del node
         exit_with_parent()  # Without a namespace, a later run couldn't find leftover processes.
 
 

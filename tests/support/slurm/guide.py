@@ -17,7 +17,7 @@ def shell_script(heading: str) -> str:
     return scripts[0]
 
 
-def assert_no_own_warning(output: str) -> None:
+def assert_no_library_warning(output: str) -> None:
     """Assert that no file of the library has issued a Python warning."""
     # Lightning omits the category of a warning if the path contains "lightning".
     assert not re.search(r"/(adapters|collectives)/[\w/]+\.py:\d+: ", output), output
