@@ -146,8 +146,8 @@ class Handshake:
         if not call.is_backward and not call.plan.native and loses_gradient(bits | own_bits):
             here, there = f"rank {call.communicator.rank}", f"rank {peer}"
             if bits & NO_GRAD:
-                raise lost_gradient(call.plan, bits, debtor=there, creditor=here)
-            raise lost_gradient(call.plan, own_bits, debtor=here, creditor=there)
+                raise lost_gradient(call.plan, bits, receiver=there, sender=here)
+            raise lost_gradient(call.plan, own_bits, receiver=here, sender=there)
         self.received_bits[peer] = bits
         if route.inline_bytes:
             data = BytesIO(envelope)
