@@ -107,7 +107,7 @@ def load_pairs(name: str, num_pairs: int, seq_len: int) -> list[dict[str, Tensor
     ]
 
 
-def train_in_one_process(name: str, pairs: Any, device: torch.device) -> History:
+def train_single_process(name: str, pairs: Any, device: torch.device) -> History:
     policy, reference = (model.to(device) for model in load_models(name))
     history, optimizer = History(), torch.optim.AdamW(policy.parameters(), LEARNING_RATE)
     for step, pair in enumerate(pairs):
@@ -156,7 +156,7 @@ def main() -> None:
 
     if trainer.is_global_zero and not args.no_compare:
         device = trainer.strategy.root_device
-        compare(sharded, train_in_one_process(args.model, pairs * args.epochs, device))
+        compare(sharded, train_single_process(args.model, pairs * args.epochs, device))
 
 
 if __name__ == "__main__":

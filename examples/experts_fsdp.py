@@ -89,7 +89,7 @@ class MixtureOfExperts(L.LightningModule):
         return torch.optim.Adam(self.parameters(), lr=0.01)
 
 
-def train_in_one_process(epochs: int) -> MixtureOfExperts:
+def train_single_process(epochs: int) -> MixtureOfExperts:
     model = MixtureOfExperts()
     model.configure_model()
     optimizer = model.configure_optimizers()
@@ -138,7 +138,7 @@ def main() -> None:
         return
 
     actual = parameters_to_vector(MixtureOfExperts.load_from_checkpoint(WHOLE, "cpu").parameters())
-    expected = parameters_to_vector(train_in_one_process(args.epochs).parameters())
+    expected = parameters_to_vector(train_single_process(args.epochs).parameters())
     difference = (actual - expected).abs().max()
     print(f"largest difference from one process: {difference:.1e}")
     assert difference < 1e-9

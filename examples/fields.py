@@ -77,7 +77,7 @@ def load_photos(size: int) -> Tensor:
     return interpolate(photos.permute(0, 3, 1, 2).contiguous() / 255, (size, size), mode="bilinear")
 
 
-def train_in_one_process(model: nn.Module, images: Tensor, labels: Tensor, steps: int) -> History:
+def train_single_process(model: nn.Module, images: Tensor, labels: Tensor, steps: int) -> History:
     history, optimizer = History(), torch.optim.SGD(model.parameters(), LEARNING_RATE)
     for step in range(steps):
         optimizer.zero_grad()
@@ -145,7 +145,7 @@ def main() -> None:
     if trainer.is_global_zero:
         device = trainer.strategy.root_device
         images, labels = images.to(device), labels.to(device)
-        single = train_in_one_process(original.to(device), images, labels, args.steps)
+        single = train_single_process(original.to(device), images, labels, args.steps)
         loss_error = abs(sharded.losses[0] / single.losses[0] - 1)
         error = (sharded.gradients - single.gradients).norm() / single.gradients.norm()
         print(f"Relative difference in step 0: loss {loss_error:.0e}, gradients {error:.0e}")

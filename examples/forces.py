@@ -118,7 +118,7 @@ class ForceField(L.LightningModule):
         return torch.optim.Adam(self.parameters(), lr=LEARNING_RATE)
 
 
-def train_in_one_process(steps: int) -> Potential:
+def train_single_process(steps: int) -> Potential:
     potential = Potential().double()
     optimizer = torch.optim.Adam(potential.parameters(), lr=LEARNING_RATE)
     for positions, forces in make_loader(steps):
@@ -152,7 +152,7 @@ def main() -> None:
     model = ForceField()
     trainer.fit(model, make_loader(args.steps))
     if trainer.is_global_zero:
-        expected = train_in_one_process(args.steps)
+        expected = train_single_process(args.steps)
         weights = parameters_to_vector(model.parameters())
         difference = (weights - parameters_to_vector(expected.parameters())).abs().max()
         print(f"largest difference from one process: {difference:.1e}")

@@ -128,7 +128,7 @@ def make_volumes(count: int, size: int, seed: int) -> TensorDataset:
     return TensorDataset(labels + torch.tensor(state.randn(*labels.shape)).float(), labels)
 
 
-def train_in_one_process(
+def train_single_process(
     model: nn.Module, train: TensorDataset, val: TensorDataset, epochs: int, device: torch.device
 ) -> History:
     history, optimizer = History(), torch.optim.Adam(model.to(device).parameters(), LEARNING_RATE)
@@ -203,7 +203,7 @@ def main() -> None:
     if torch.distributed.is_initialized():
         torch.distributed.destroy_process_group()
     if trainer.is_global_zero:
-        single = train_in_one_process(
+        single = train_single_process(
             original, train, val, args.epochs, trainer.strategy.root_device
         )
         loss_error = abs(sharded.losses[0] / single.losses[0] - 1)

@@ -139,7 +139,7 @@ def make_optimizer(model: nn.Module) -> torch.optim.Optimizer:
     return torch.optim.Adam(model.parameters(), LEARNING_RATE, eps=1e-5)
 
 
-def train_in_one_process(
+def train_single_process(
     model: nn.Module, data: TensorDataset, replicas: int, device: torch.device
 ) -> list[float]:
     """Train the unconverted model on the batches and the noise of all replicas."""
@@ -213,7 +213,7 @@ def main() -> None:
         return
 
     device = trainer.strategy.root_device
-    losses = train_in_one_process(original.to(device), data, args.replicas, device)
+    losses = train_single_process(original.to(device), data, args.replicas, device)
     frames = generate(original, coarse.to(device))
     ranks = f"{args.devices} ranks"
     strips = {

@@ -32,6 +32,6 @@ def test_example_matches_single_process(rank: int, world_size: int, tmp_path: Pa
 @pytest.mark.slow
 def test_example_recovers_the_map() -> None:
     dataset = TensorDataset(waves.PULSES, waves.record(waves.PULSES, waves.TRUE_SPEED))
-    error = waves.train_in_one_process(dataset, epochs=8) - waves.TRUE_SPEED
+    error = waves.train_single_process(dataset, epochs=8) - waves.TRUE_SPEED
     first_error = waves.BACKGROUND_SPEED - waves.TRUE_SPEED
     assert error.norm() < 0.25 * first_error.norm()
