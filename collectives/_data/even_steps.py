@@ -69,10 +69,12 @@ def even_steps(
     before every step. An agreement takes ``ceil(log3(world_size))`` small CPU exchanges and does
     not synchronize the device.
 
-    Some stateful loaders only start a new epoch once they're exhausted. With ``mode="min_size"``, a
-    rank therefore reads and discards its extra batches at the end of the loop, which takes time if
-    the lengths differ a lot. torchdata's ``StatefulDataLoader`` doesn't need this. Any other
-    stateful loader without a length might be endless, so you get a warning instead.
+    Some stateful loaders and ``IterableDataset`` classes only start a new epoch once they're
+    exhausted. With ``mode="min_size"``, a rank therefore reads and discards its extra batches at
+    the end of the loop if the loader or its dataset has ``load_state_dict``. This takes time if the
+    lengths differ a lot. torchdata's ``StatefulDataLoader`` only needs it for such a dataset.
+    Without a length, the data might be endless, so it's never read to the end. In that case you get
+    a warning for a stateful loader other than torchdata's, but not for a stateful dataset.
 
     Break out of the loop on all ranks at the same step, or on none. A rank that alone breaks out
     fails the job by the next step of its peers. To stop all ranks on a condition that only one of
@@ -235,20 +237,23 @@ class _EvenSteps:
                 yield batch
                 batch = next(batches, _EXHAUSTED)
         # A state that is saved now must not resume with the batches that were dropped.
-        if mark_epoch_finished(batches):
-            return
-        if self._mode == "min_size" and hasattr(self.__wrapped__, "load_state_dict"):
-            self._drain(batches, has_more=batch is not _EXHAUSTED)
+        is_finished = mark_epoch_finished(batches)
+        if self._mode == "min_size":
+            self._drain(batches, has_more=batch is not _EXHAUSTED, is_finished=is_finished)
 
-    def _drain(self, batches: Iterator[Any], *, has_more: bool) -> None:
-        """Exhaust a stateful loader. Some, such as litdata's, won't start a new epoch otherwise."""
-        length = loader_length(self.__wrapped__)
-        if length != _UNSIZED and has_more:
-            for _ in islice(batches, length):
-                pass
-        elif length == _UNSIZED and self._exchange.rank == 0 and self._exchange.size > 1:
+    def _drain(self, batches: Iterator[Any], *, has_more: bool, is_finished: bool) -> None:
+        """Exhaust a stateful loader or dataset. Some won't start a new epoch otherwise."""
+        loader = self.__wrapped__
+        length = loader_length(loader)
+        is_stateful = hasattr(loader, "load_state_dict") and not is_finished
+        has_stateful_dataset = self._is_stream and hasattr(loader.dataset, "load_state_dict")
+        if length != _UNSIZED:
+            if has_more and (is_stateful or has_stateful_dataset):
+                for _ in islice(batches, length):
+                    pass
+        elif is_stateful and self._exchange.rank == 0 and self._exchange.size > 1:
             warnings.warn(
-                f"even_steps: {type(self.__wrapped__).__name__} is stateful but has no len(), so it"
+                f"even_steps: {type(loader).__name__} is stateful but has no len(), so it"
                 " may be endless and we don't read it to the end on ranks with extra batches. If"
                 " it only starts a new epoch once it's exhausted, those ranks will stay in the old"
                 ' epoch. Give it a __len__, or pass mode="max_size".',

@@ -415,6 +415,35 @@ def test_stateful_loader_with_extra_batches_starts_a_new_epoch(size: int, step: 
     assert simulate(size, program) == [[epochs[0][step:], *epochs[1:]]] * size
 
 
+class RewindingDataset(SizedRewinding, IterableDataset[tuple[int, int]]):
+    def state_dict(self) -> dict[str, int]:
+        return {"step": self.start}
+
+    def __iter__(self) -> Iterator[tuple[int, int]]:
+        while self.start < self.length:
+            self.start += 1
+            yield self.epoch, self.start - 1
+        self.epoch += 1
+        self.start = 0
+
+
+@pytest.mark.filterwarnings("ignore:'set_vital' is deprecated")
+@pytest.mark.parametrize("use_torchdata", [False, True])
+def test_stateful_dataset_with_extra_batches_starts_a_new_epoch(use_torchdata: bool) -> None:
+    kind: Any = DataLoader
+    if use_torchdata:
+        kind = pytest.importorskip("torchdata.stateful_dataloader").StatefulDataLoader
+
+    def program(adapter: Adapter) -> list[list[tuple[int, int]]]:
+        exchange = Exchange(Ring, adapter)
+        dataset = RewindingDataset(3 + exchange.rank)
+        loader = even_steps(kind(dataset, batch_size=None, collate_fn=tuple), exchange)
+        return [list(loader) for _ in range(3)]
+
+    epochs = [[(epoch, index) for index in range(3)] for epoch in range(3)]
+    assert simulate(3, program) == [epochs] * 3
+
+
 def test_stateful_loader_without_a_length_warns_instead_of_being_drained() -> None:
     def program(adapter: Adapter) -> int:
         exchange = Exchange(Ring, adapter)
