@@ -17,6 +17,7 @@ from collectives import Adapter, Exchange, Ring, Tracker, functional, gather_sam
 from collectives._network.exit_barrier import ExitBarrier
 from collectives.errors import ArgumentError, ExchangeError, ExchangeMismatch, PeerLost
 from collectives.nn import ClipLoss
+from collectives.nn import scan_states
 from collectives.testing import simulate
 from tests.support import docs
 
@@ -43,6 +44,7 @@ METHODS: dict[str, Callable[[Any, Tensor], object]] = {
     "all_to_all": lambda ring, x: ring.all_to_all(x),
     "broadcast": lambda ring, x: ring.broadcast(x, 0),
     "mark_step": lambda ring, _: ring.mark_step(1),
+    "scan_states": lambda ring, x: scan_states(x, x, ring),
     "gather_samples": lambda ring, x: gather_samples([x], ring, ids=[0, 1]),
 }
 FUNCTIONS: dict[str, Callable[[Tensor], object]] = {
