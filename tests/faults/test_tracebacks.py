@@ -16,8 +16,7 @@ from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Ring, Tracker, functional, gather_samples
 from collectives._network.exit_barrier import ExitBarrier
 from collectives.errors import ArgumentError, ExchangeError, ExchangeMismatch, PeerLost
-from collectives.nn import ClipLoss
-from collectives.nn import scan_states
+from collectives.nn import ClipLoss, scan_states
 from collectives.testing import simulate
 from tests.support import docs
 
