@@ -1,4 +1,4 @@
-"""What the README says about ``TORCH_DISTRIBUTED_DEBUG=DETAIL`` beside its comparison table."""
+"""Checks what ``docs/alternatives.md`` says about ``TORCH_DISTRIBUTED_DEBUG=DETAIL``."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ import torch.distributed as dist
 from torch.utils.data import DataLoader
 
 from tests.support import accelerator
+from tests.support.comparison_table import CASES, Call, Model, copied_exchange, lightning_gather
 from tests.support.lightning_runners import make_runtime
-from tests.support.readme_table import CASES, Call, Model, copied_exchange, lightning_gather
 
 pytestmark = [
     pytest.mark.slow,
@@ -50,6 +50,6 @@ def test_faulty_gather_raises(row: str, rank: int) -> None:
 
 @accelerator.ranks(2, group=False)
 def test_sends_are_not_checked(rank: int) -> None:
-    outcome = train_with_switch("One rank sends fp16, and one bf16", copied_exchange, rank)
+    outcome = train_with_switch("One rank sends fp16, the other bf16", copied_exchange, rank)
     if rank == 0:  # Rank 1 receives 2.0, which has the same bits in both dtypes.
-        assert outcome == "Silently wrong values"
+        assert outcome == "Silently returns wrong values"

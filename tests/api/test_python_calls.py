@@ -94,7 +94,7 @@ def test_trainer_step() -> None:
         elif batch_idx == WARM_UP_STEPS + 1:
             counter.stop()
 
-    _, code = docs.blocks("README.md")[0]
+    code = docs.script("README.md", "train_lightning.py")
     namespace: dict[str, Any] = {"__name__": "readme"}
     exec(code, namespace)
     callback = LambdaCallback(on_train_batch_start=on_batch_start)

@@ -1,4 +1,4 @@
-"""Which gathers compile with ``fullgraph=True``, according to the README and the compile guide."""
+"""Checks which gathers compile with ``fullgraph=True``, as ``docs/alternatives.md`` claims."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Runs each cell of the README's comparison table in ``training_step``, on two ranks under DDP."""
+"""Runs each cell of the table in ``docs/alternatives.md`` in ``training_step``, on two DDP ranks."""
 
 from __future__ import annotations
 
@@ -18,11 +18,17 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.utils.data import DataLoader
 
+from tests.support.comparison_table import (
+    CASES,
+    RIVALS,
+    Call,
+    Case,
+    Model,
+    our_exchange,
+    our_gather,
+)
 from tests.support.docs import ROOT
 from tests.support.lightning_runners import make_runtime
-from tests.support.readme_table import CASES, RIVALS, Call, Case, Model, our_exchange, our_gather
-
-pytestmark = pytest.mark.matrix
 
 
 def train(case: Case, call: Call, rank: int, folder: Path) -> None:
@@ -52,29 +58,40 @@ def observe(case: Case, call: Call, folder: Path) -> str:
     for process in ranks:
         process.join()  # The marker `ranks` ends these processes at its timeout.
     if any(process.exitcode == -signal.SIGABRT for process in ranks):
-        return "A process crashes"
+        return "Crashes"
     reports = [(folder / str(rank)).read_text() for rank in range(2)]
     text = "\n".join(reports)
     if re.search("timed out|ExchangeTimeout", text, re.IGNORECASE):
         if re.search(rf"{Path(__file__).name}:\d+", (folder / "warnings").read_text()):
-            return "Hangs; a warning names the line"
-        return "Hangs silently until the timeout"
+            return "Hangs, but logs the call site"
+        return "Hangs until the timeout"
     if all(report.startswith("ExchangeMismatch") for report in reports):
         if all(" float16" in report and " bfloat16" in report for report in reports):
-            return "An error shows both dtypes"
+            return "Raises an error that shows both dtypes"
         return '`exchange` needs `shapes="discover"`' if "shapes='discover'" in text else text
-    if "Silently wrong values" in reports:  # Then the gradients do not matter.
-        return "Silently wrong values"
+    if "Silently returns wrong values" in reports:  # Then the gradients do not matter.
+        return "Silently returns wrong values"
     return ", ".join(sorted(set(reports) - {"Works"})) or "Works"
 
 
-def read_table() -> dict[str, dict[str, str]]:
+def read_table(
+    page: str = "docs/alternatives.md", heading: str = "## When ranks don't match"
+) -> dict[str, dict[str, str]]:
     """Return the text of the cells, by row and column."""
-    readme = (ROOT / "README.md").read_text(encoding="utf-8")
-    section = readme.partition("## Why not `self.all_gather`?")[2].partition("\n## ")[0]
+    text = (ROOT / page).read_text(encoding="utf-8")
+    section = text.partition(heading)[2].partition("\n## ")[0]
     lines = [line for line in section.splitlines() if line.startswith("| ")]
-    (_, *columns), *rows = (line.strip("| ").split(" | ") for line in lines)
+    (_, *columns), *rows = ([cell.strip() for cell in line.split("|")[1:-1]] for line in lines)
     return {row: dict(zip(columns, cells, strict=True)) for row, *cells in rows}
+
+
+def test_readme_table_is_an_excerpt() -> None:
+    excerpt = read_table("README.md", "## How it compares")
+    assert len(excerpt) == 4
+    for row, cells in excerpt.items():
+        full = read_table()[row]
+        full["This library's `all_gather`"] = full["This library"].partition(";")[0]
+        assert cells.items() <= full.items()
 
 
 def test_every_cell_has_a_test() -> None:
@@ -82,6 +99,7 @@ def test_every_cell_has_a_test() -> None:
     assert columns == {row: ["This library", *RIVALS] for row in CASES}
 
 
+@pytest.mark.matrix
 @pytest.mark.ranks(1, backend=None, timeout=60)  # Unlike pytest's process, a rank can fork safely.
 @pytest.mark.parametrize("column", RIVALS, ids=[call.__name__ for call in RIVALS.values()])
 @pytest.mark.parametrize("row", CASES)
@@ -89,6 +107,7 @@ def test_cell_of_a_rival(row: str, column: str, tmp_path: Path) -> None:
     assert observe(CASES[row], RIVALS[column], tmp_path / "run") == read_table()[row][column]
 
 
+@pytest.mark.matrix
 @pytest.mark.ranks(1, backend=None, timeout=90)
 @pytest.mark.parametrize("row", CASES)
 def test_our_cell_applies_to_all_gather_and_exchange(row: str, tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""The rows and the columns of the README's comparison table, and a module that runs a cell."""
+"""The rows and columns of the table in ``docs/alternatives.md``, and a module that runs a cell."""
 
 from __future__ import annotations
 
@@ -29,11 +29,13 @@ class Case(NamedTuple):
 
 
 CASES = {
-    "All ranks do the same": Case(),
-    "The batch sizes differ": Case(batch_sizes=(2, 3)),
-    "One rank sends fp16, and one bf16": Case(dtypes=(torch.float16, torch.bfloat16)),
+    "All ranks make the same call": Case(),
+    "Batch sizes differ": Case(batch_sizes=(2, 3)),
+    "One rank sends fp16, the other bf16": Case(dtypes=(torch.float16, torch.bfloat16)),
     "One rank's loss ignores the result": Case(uses_result=(True, False)),
-    "Only one rank makes the call": Case(calls=(True, False), uses_result=(True, False)),
+    "One rank makes the call, the other makes none": Case(
+        calls=(True, False), uses_result=(True, False)
+    ),
 }
 Call = Callable[[Any, Tensor], Tensor]  # A call returns the tensor of the other rank.
 
@@ -67,9 +69,9 @@ def copied_exchange(_: Any, x: Tensor) -> Tensor:
 
 
 RIVALS: dict[str, Call] = {
-    "Lightning's gather with gradients": lightning_gather,
-    "torch's functional all-gather": functional_gather,
-    "The function copied from open_clip": copied_exchange,
+    "Lightning's `self.all_gather`": lightning_gather,
+    "PyTorch's functional all-gather": functional_gather,
+    "open_clip's `neighbour_exchange_bidir`": copied_exchange,
 }
 
 
@@ -94,14 +96,16 @@ class Model(LightningModule):
             if self.case.uses_result[rank]:
                 loss = loss + 2 * received.sum()
                 if not torch.equal(received.cpu(), self.case.batch(1 - rank)):
-                    self.outcome = "Silently wrong values"
+                    self.outcome = "Silently returns wrong values"
         return loss
 
     def check_gradient(self, gradient: Tensor) -> None:
         expected = 1 + 2 * self.case.uses_result[1 - self.global_rank]
         if self.outcome == "Works" and not (gradient == expected).all():
             is_local = (gradient == 1).all()
-            self.outcome = "Silently drops gradients" if is_local else "Silently wrong gradients"
+            self.outcome = (
+                "Silently drops gradients" if is_local else "Silently computes wrong gradients"
+            )
 
     def configure_optimizers(self) -> torch.optim.Optimizer:
         return torch.optim.SGD(self.parameters(), lr=0.0)
