@@ -1,4 +1,4 @@
-"""Runs each cell of the table in ``docs/alternatives.md`` in ``training_step``, on two DDP ranks."""
+"""Runs each cell of the comparison table in ``docs/alternatives.md`` on two DDP ranks."""
 
 from __future__ import annotations
 
@@ -63,8 +63,8 @@ def observe(case: Case, call: Call, folder: Path) -> str:
     text = "\n".join(reports)
     if re.search("timed out|ExchangeTimeout", text, re.IGNORECASE):
         if re.search(rf"{Path(__file__).name}:\d+", (folder / "warnings").read_text()):
-            return "Hangs, but logs the call site"
-        return "Hangs until the timeout"
+            return "Hangs until the timeout, but logs the call site"
+        return "Hangs silently until the timeout"
     if all(report.startswith("ExchangeMismatch") for report in reports):
         if all(" float16" in report and " bfloat16" in report for report in reports):
             return "Raises an error that shows both dtypes"
