@@ -1,4 +1,4 @@
-"""Declares the adapter methods that the engine calls, since adapters are in a higher layer."""
+"""Declares the adapter methods the engine calls, since adapters live in a higher layer."""
 
 from __future__ import annotations
 
@@ -11,19 +11,19 @@ if TYPE_CHECKING:
 
 
 class AdapterHooks(Protocol):
-    """The hooks of :class:`~collectives.Adapter` that an exchange calls."""
+    """The :class:`~collectives.Adapter` hooks that an exchange calls."""
 
     def context(self) -> Context:
         """Return the rank, world size, device and process group."""
 
     def attach(self, exchange: Any) -> None:
-        """Register an Exchange with the running loop."""
+        """Register an Exchange with the current training loop."""
 
     def is_attached(self, exchange: Any) -> bool:
-        """Return whether the running loop knows the Exchange."""
+        """Return whether the Exchange is registered with the current training loop."""
 
     def step(self) -> tuple[int, ...]:
-        """Return the position of the training loop."""
+        """Return the current position in the training loop."""
 
     def ddp(self) -> Module | None:
         """Return the DDP wrapper that the framework created."""

@@ -1,4 +1,4 @@
-"""Validates the tensors, the plan and the options of an exchange, before anything is posted."""
+"""Validates an exchange's tensors, plan and options before anything is sent."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ _QUANTIZED = (torch.qint8, torch.quint8, torch.qint32, torch.quint4x2, torch.qui
 
 
 def are_plain(tensors: Sequence[Any]) -> bool:
-    """Return whether all are dense tensors of no subclass that have memory."""
+    """Return whether every item is a regular dense tensor or Parameter backed by real memory."""
     for x in tensors:
         if type(x) not in _PLAIN_CLASSES:
             return False
@@ -39,7 +39,7 @@ def are_plain(tensors: Sequence[Any]) -> bool:
 
 
 def are_materialized(tensors: Sequence[Any]) -> bool:
-    """Return whether the memory of each of some dense tensors holds its values, in their order."""
+    """Return whether these dense tensors can all be sent straight from memory, without a copy."""
     for x in tensors:
         if type(x) not in _PLAIN_CLASSES or not x.is_contiguous():
             return False
@@ -49,7 +49,7 @@ def are_materialized(tensors: Sequence[Any]) -> bool:
 
 
 def have_storage(tensors: Sequence[Tensor]) -> bool:
-    """Return ``False`` if a dense tensor is only a wrapper, as those of ``torch.func`` are."""
+    """Return whether all of these dense tensors have storage, unlike ``torch.func`` wrappers."""
     try:
         for x in tensors:
             x.data_ptr()
@@ -59,12 +59,13 @@ def have_storage(tensors: Sequence[Tensor]) -> bool:
 
 
 def validate_tensor(communicator: Communicator, operation: str, x: Tensor) -> Tensor:
-    """Validate a tensor for sending, and return it as a plain ``Tensor``.
+    """Check that a tensor can be sent, and return it as a plain ``Tensor``.
 
     Raises:
-        ArgumentError: If ``x`` is not a dense tensor with data on a supported device.
+        ArgumentError: If ``x`` isn't dense, has no data, or is on an unsupported device.
     """
-    if communicator.is_single_process:  # Without a group, any tensor can be copied.
+    if communicator.is_single_process:
+        # With no process group, we only make local copies, which works for any tensor.
         return x
     is_plain = are_plain([x])
     reason = None if is_plain else _find_rejection_reason(x)
@@ -74,18 +75,18 @@ def validate_tensor(communicator: Communicator, operation: str, x: Tensor) -> Te
     if is_plain:
         return x
     if type(x).__torch_dispatch__ is not Tensor.__torch_dispatch__:
-        # A wrapper subclass has no memory of its own. Cloning waits for an AsyncCollectiveTensor,
-        # which tensor-parallel layers return, and unwraps it.
+        # Wrapper subclasses don't have their own storage. Tensor-parallel layers return one
+        # (AsyncCollectiveTensor), and cloning it waits for the collective and unwraps the result.
         x = x.clone()
         if type(x) is not Tensor:
             problem = f"expected a plain tensor, got a {type(x).__name__}"
             raise rank_error(communicator, operation, problem, "exchange its contents")
-    # Creating an alias also unwraps a tensor that has escaped from a finished torch.func transform.
+    # Creating an alias also unwraps tensors that escaped from a finished torch.func transform.
     return x.as_subclass(Tensor)
 
 
 def _find_rejection_reason(x: Tensor) -> tuple[str, str] | None:
-    """Return why a tensor cannot be sent and what to do instead, or ``None`` if it can be."""
+    """Return the reason a tensor can't be sent and a suggested fix, or ``None`` if it's fine."""
     is_subclass = type(x) not in _PLAIN_CLASSES
     if is_subclass and hasattr(x, "fake_mode"):
         return "a fake tensor has no data to send", "pass a real tensor"
@@ -103,7 +104,7 @@ def _find_rejection_reason(x: Tensor) -> tuple[str, str] | None:
 def check_device_and_dtype(
     communicator: Communicator, operation: str, device: torch.device, dtype: torch.dtype
 ) -> None:
-    """Raise an ArgumentError unless the group can send the tensors of a device and dtype."""
+    """Raise an ArgumentError if the group can't send tensors with this device and dtype."""
     group_device = communicator.device
     if device != group_device and device.type != "cpu":
         problem = f"expected a tensor on {group_device}, got one on {device}"
@@ -116,7 +117,7 @@ def check_device_and_dtype(
 def common_device(
     communicator: Communicator, plan: Plan, devices: Sequence[torch.device]
 ) -> torch.device:
-    """Return the device of all inputs or, if there are no inputs, the communicator's device."""
+    """Return the device that all inputs are on, or the communicator's if there are no inputs."""
     first = devices[0] if devices else communicator.device
     for device in devices:
         if device != first:
@@ -130,7 +131,7 @@ def common_device(
 
 
 def real_peers_error(where: Ranked, operation: str, obstacle: str) -> Exception:
-    """Return the error for a call that a dry run cannot make."""
+    """Build the error for a call that isn't possible in a dry run."""
     return rank_error(
         where,
         operation,
@@ -143,7 +144,7 @@ def real_peers_error(where: Ranked, operation: str, obstacle: str) -> Exception:
 
 
 def check_plan(where: Ranked, plan: Plan, num_inputs: int, num_templates: int) -> None:
-    """Raise an ArgumentError unless each transfer has a tensor, and each peer exists."""
+    """Raise an ArgumentError unless every transfer has a tensor and every peer exists."""
     if len(plan.sends) != num_inputs or len(plan.receives) != num_templates:
         raise rank_error(
             where,
@@ -165,7 +166,7 @@ def check_local_copies(
     sent: Sequence[Spec],
     expected: Sequence[Spec],
 ) -> None:
-    """Compare what a rank sends to itself with what it expects, as an envelope would."""
+    """Check that what a rank sends to itself matches what it expects, as envelopes do for peers."""
     sources = [receive.peer for receive in plan.receives]
     if sources.count(where.rank) != len(copies):
         problem = "the plan receives from this rank itself without a matching send"
@@ -182,7 +183,7 @@ def check_local_copies(
 
 
 def check_number_of_tensors(where: Ranked, plan: Plan, routes: Iterable[Route]) -> None:
-    """Raise an ArgumentError if an envelope has no room for one bit per tensor."""
+    """Raise an ArgumentError if there are too many tensors for the envelope's per-tensor bits."""
     most = 0
     for route in routes:
         most = max(most, len(route.outgoing.indices), len(route.incoming.indices))
@@ -199,7 +200,7 @@ def check_number_of_tensors(where: Ranked, plan: Plan, routes: Iterable[Route]) 
 
 
 def check_fill(where: Ranked, plan: Plan, specs: Sequence[Spec], fill: object) -> None:
-    """Raise an ArgumentError if the dtype of a received tensor cannot represent ``fill``."""
+    """Raise an ArgumentError if ``fill`` can't be represented in a received tensor's dtype."""
     if not isinstance(fill, (int, float, complex)):
         raise rank_error(
             where,
@@ -222,8 +223,8 @@ def check_fill(where: Ranked, plan: Plan, specs: Sequence[Spec], fill: object) -
 @lru_cache(typed=True)
 def _can_represent(dtype: torch.dtype, number: complex) -> bool:
     try:
-        with disable_dispatch_modes():  # FakeTensorMode would leave a wrong answer in the cache.
-            # torch has other checks for an overflow if a tensor has several elements.
+        with disable_dispatch_modes():  # Under FakeTensorMode, we'd cache the wrong result.
+            # PyTorch checks overflow differently for multi-element tensors, so try both kinds.
             torch.full((2,), number, dtype=dtype, device="cpu")
             stored = torch.full((), number, dtype=dtype, device="cpu").item()
     except (RuntimeError, TypeError, OverflowError):

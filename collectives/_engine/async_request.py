@@ -1,7 +1,8 @@
 """Runs an exchange asynchronously, returning to the caller once the payload is posted.
 
-For CPU tensors, the messages are posted at once, and the peers' envelopes are left to the wait or
-to the next exchange. So at most one exchange is unverified, and nobody has seen its results.
+For CPU tensors, the messages are posted immediately, and the peers' envelopes aren't checked until
+the wait or the next exchange, whichever comes first. As a result, at most one exchange is
+unverified at a time, and its results are never exposed before it's verified.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ def start(
     bits: Mapping[int, int] | None = None,
     forward: Label | None = None,
 ) -> AsyncRequest:
-    """Like ``request.run``, but leave the last stage to :meth:`AsyncRequest.wait`."""
+    """Like ``request.run``, but defer the last stage until :meth:`AsyncRequest.wait`."""
     call.communicator.claim_for_this_thread()
     with exchange_scope(call, "post"):
         request = AsyncRequest(call, tensors, fill, bits, forward)
@@ -43,7 +44,7 @@ def start(
 
 
 class AsyncRequest(Request):
-    """A request whose timeout pauses between its stages. Use :func:`start` to create it."""
+    """A request that pauses its timeout between stages. Create one with :func:`start`."""
 
     is_async = True
 
@@ -70,18 +71,19 @@ class AsyncRequest(Request):
             progress.busy_with = self.handshake.label
             stage()
         except BaseException as error:  # noqa: BLE001 - re-raised by fail
-            self._has_failed = True  # A later wait must raise too.
+            self._has_failed = True  # Make sure any later wait also raises an error.
             self.fail(error)
         finally:
             progress.busy_with = None
         self._paused_at = time.monotonic()
 
     def post(self) -> None:
-        """Post the messages, if possible without waiting for the envelopes of the peers."""
+        """Post the messages, without waiting for the peers' envelopes if possible."""
         super().post()
         if self.handshake.pending:
             communicator = self._call.communicator
-            # Tell the watchdog that no payload of this rank is still waiting for an envelope.
+            # Let the watchdog know that this rank isn't holding back any payload until an envelope
+            # arrives.
             communicator.progress.last_matched.update(self.handshake.label.sequence_numbers)
             communicator.verify_later(self._verify_late)
 
@@ -94,16 +96,17 @@ class AsyncRequest(Request):
         self.resume(lambda: self.handshake.receive(self.results))
 
     def track(self) -> None:
-        """Make this rank complete the messages before it leaves, unless NCCL carries them."""
+        """Make sure the messages are completed before this rank exits, unless they use NCCL."""
         if not self._call.on_device_backend:
             self._call.communicator.in_flight.add(self)
 
     def wait(self) -> list[Tensor]:
-        """Return one tensor per receive of the plan, or ``None`` if its gradient is ``None``.
+        """Wait for the results: one tensor per receive, or ``None`` for a ``None`` gradient.
 
         Raises:
-            ArgumentError: A CUDA graph is being captured that does not contain the start.
-            ExchangeError: The exchange timed out, lost a peer, or does not match.
+            ArgumentError: A CUDA graph is being captured, but the exchange started before the
+                capture did.
+            ExchangeError: The exchange timed out, lost a peer, or didn't match a peer's call.
         """
         if not self._is_captured and is_capturing():
             raise rank_error(
@@ -115,14 +118,14 @@ class AsyncRequest(Request):
             )
         self.complete()
         results = self.results
-        # The results own the autograd graph, which owns this object. Break the cycle.
+        # Break a reference cycle: the results own the autograd graph, which owns this object.
         self.results = []
         self._inputs = []
         self._payloads = None
         return results
 
     def complete(self) -> None:
-        """Finish the exchange, in any mode and on any stream. A second call does no harm."""
+        """Finish the exchange. Safe to call in any mode, on any stream, and more than once."""
         communicator = self._call.communicator
         with exchange_scope(self._call, "wait"):
             communicator.check_not_busy()
@@ -137,9 +140,10 @@ class AsyncRequest(Request):
                 self._is_finished = True
 
     def __del__(self) -> None:
-        # gloo loses a message whose handle is dropped, and may write into freed memory. A request
-        # that nobody waits for is therefore completed before the next exchange.
+        # If a message's handle is dropped, gloo loses the message and may write to freed memory. So
+        # if nobody waited for this request, keep it alive and complete it before the next exchange.
         has_works = self._payloads is not None and self._payloads.works
         if has_works and not self._call.communicator.connection.is_closed:
             self._call.communicator.defer(self.wait)
-            self.track()  # The garbage collector may have cleared the weak references.
+            # The garbage collector may have already removed us from the in_flight WeakSet.
+            self.track()

@@ -1,4 +1,4 @@
-"""Defines the base class of Exchange, which gives operations its ranks, topology and endpoint."""
+"""Defines Exchange's base class, which gives operations the ranks, topology and endpoint."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Generic
 
 import torch
 from torch.utils.data import get_worker_info
-from typing_extensions import TypeVar  # typing.TypeVar has no default before Python 3.13.
+from typing_extensions import TypeVar  # typing.TypeVar has no default= before Python 3.13.
 
 from .._utils.call_site import find_direct_caller
 from ..topology import Topology
@@ -21,7 +21,7 @@ TopologyT_co = TypeVar("TopologyT_co", bound=Topology, default=Topology, covaria
 
 
 class ExchangeBase(Generic[TopologyT_co]):
-    """An Exchange without its operations, which are functions of this class."""
+    """The core of an Exchange. Operations are defined separately, as functions that take one."""
 
     _endpoint: Endpoint
 
@@ -29,30 +29,30 @@ class ExchangeBase(Generic[TopologyT_co]):
     def rank(self) -> int:
         """The rank of this process within the topology."""
         rank = self._read_ranks().rank
-        return operator.index(rank)  # Dynamo must not make it symbolic.
+        return operator.index(rank)  # Keep Dynamo from making the rank symbolic.
 
     @property
     def size(self) -> int:
         """The number of ranks in the topology."""
         size = self._read_ranks().size
-        return operator.index(size)  # Dynamo must not make it symbolic.
+        return operator.index(size)  # Keep Dynamo from making the size symbolic.
 
     @property
     def device(self) -> torch.device:
-        """The device of this rank. Exchanged tensors must be on it or on the CPU."""
+        """This rank's device. Tensors you exchange must be on this device or on the CPU."""
         return self._endpoint.communicator.device
 
     @property
     def topology(self) -> TopologyT_co:
-        """The topology, instantiated for the world size."""
+        """The topology, instantiated for the current world size."""
         self._read_ranks()
         return self._endpoint.topology  # type: ignore[return-value]  # Binding has set the topology.
 
     def _read_ranks(self) -> Communicator | Context:
-        """Return an object with the rank and size, and note if user code reads them too early."""
+        """Return an object with the rank and size, tracking user code that reads them too early."""
         if torch.compiler.is_dynamo_compiling():
             return self._endpoint.communicator
-        if get_worker_info() is not None:  # A DataLoader worker cannot bind.
+        if get_worker_info() is not None:  # DataLoader workers can't bind to the process group.
             return self._endpoint.find_ranks()
         communicator = self._endpoint.communicator
         if communicator.is_single_process:

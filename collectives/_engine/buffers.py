@@ -1,6 +1,6 @@
-"""Prepares the buffers of a run: inputs to send, local results, and packed messages.
+"""Prepares the buffers for one run of a call: inputs, local results and packed messages.
 
-Each result has memory of its own, unless the plan allows an alias. No buffer outlives its run.
+Every result gets its own memory unless the plan allows aliasing. Buffers aren't kept between runs.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 def materialize_inputs(call: Call, tensors: Sequence[Tensor | None]) -> list[Any]:
-    """Prepare the inputs that leave this rank for a transport. ``None`` gradients become zeros."""
+    """Convert outgoing inputs to a form that can be sent, using zeros for ``None`` gradients."""
     inputs = list(tensors)
     for i in call.routing.remote_sends:
         x = tensors[i]
@@ -38,12 +38,12 @@ def materialize_inputs(call: Call, tensors: Sequence[Tensor | None]) -> list[Any
 def write_local_results(
     call: Call, inputs: Sequence[Tensor | None], results: list[Any], fill: float
 ) -> None:
-    """Write the results that this rank sends to itself, and those that have no sender."""
+    """Fill in the results that this rank sends to itself, and the ones that have no sender."""
     for i, j in call.routing.copies:
         x = inputs[i]
         if x is None:
             results[j] = None
-        # Results are plain tensors that may require grad, whatever the input is.
+        # A result must be a plain tensor that can require grad, so only alias inputs that qualify.
         elif call.plan.aliased_passes and type(x) is Tensor and not x.is_inference():
             results[j] = _materialize(x).detach()
         else:
@@ -58,8 +58,9 @@ def write_local_results(
 def make_messages(
     call: Call, inputs: Sequence[Tensor], results: Sequence[Tensor], *, is_async: bool
 ) -> list[Message]:
-    """Return the message of each bucket. A tensor that travels alone is usually not copied."""
-    # The user may change an input before the wait. A collective has made its own copies.
+    """Build one message per bucket. A tensor in its own bucket usually isn't copied."""
+    # In an async exchange, the user could modify an input before calling wait, so we may need a
+    # copy. Collectives have already made their own copies.
     protects_inputs = is_async and not call.is_backward and not call.plan.collective
     messages = []
     for bucket in call.routing.buckets:
@@ -79,7 +80,7 @@ def make_messages(
 
 
 def unpack_messages(call: Call, messages: Sequence[Message], results: list[Tensor]) -> None:
-    """Create the results that have arrived together with others."""
+    """Split each packed message that was received into its individual results."""
     for bucket, message in zip(call.routing.buckets, messages, strict=True):
         if bucket.receive and bucket.is_packed:
             for j, result in zip(bucket.indices, _unstack(bucket, message.tensor), strict=True):
@@ -87,10 +88,10 @@ def unpack_messages(call: Call, messages: Sequence[Message], results: list[Tenso
 
 
 def _unstack(bucket: Bucket, buffer: Tensor) -> list[Tensor]:
-    """Copy each tensor of a bucket into memory of its own, with one call for each shape."""
-    unbind: Any = torch.unbind_copy  # Its annotation describes only the form with out=.
+    """Copy each tensor in a bucket into its own memory, using one op per distinct shape."""
+    unbind: Any = torch.unbind_copy  # The type stub only covers the out= overload.
     results: list[Tensor] = []
-    # The results are inference tensors if the exchange has started in that mode.
+    # If the exchange started in inference mode, its results should be inference tensors.
     with torch.inference_mode(buffer.is_inference()):
         for flat, shape in zip(buffer.split(bucket.sizes), bucket.stacks, strict=True):
             results += unbind(flat.view(shape))
@@ -98,7 +99,7 @@ def _unstack(bucket: Bucket, buffer: Tensor) -> list[Tensor]:
 
 
 def _copy(target: Tensor, source: Tensor) -> Tensor:
-    """Copy into ``target`` and return it. ``copy_`` does not support every packed dtype."""
+    """Copy into ``target`` and return it, even for packed dtypes that ``copy_`` can't handle."""
     if source.dtype.itemsize == 1:
         target.view(torch.uint8).copy_(source.view(torch.uint8))
         return target
@@ -106,10 +107,11 @@ def _copy(target: Tensor, source: Tensor) -> Tensor:
 
 
 def _materialize(tensor: Tensor) -> Tensor:
-    """Return a contiguous tensor whose memory holds its values, without lazy conj or neg bits."""
+    """Return a contiguous tensor with real storage and no lazy conj or neg bits."""
     is_wrapper = type(tensor).__torch_dispatch__ is not Tensor.__torch_dispatch__
     if is_wrapper or is_zero_tensor(tensor):
-        # A gradient may have no memory of its own, like an AsyncCollectiveTensor or a ZeroTensor.
+        # Some gradients, such as AsyncCollectiveTensor and ZeroTensor, don't have their own
+        # storage.
         buffer = torch.empty(tensor.shape, dtype=tensor.dtype, device=tensor.device)
         return buffer.copy_(tensor)
     if tensor.is_neg() or tensor.is_conj():

@@ -1,4 +1,4 @@
-"""Verifies in O(log n) rounds of envelopes that all ranks have reached a native collective."""
+"""Checks that all ranks reached the same native collective, in O(log n) rounds of envelopes."""
 
 from __future__ import annotations
 
@@ -19,16 +19,16 @@ if TYPE_CHECKING:
 
 
 def verify_collective(call: Call, handshake: Handshake, local_bits: Mapping[int, int]) -> None:
-    """Trade envelopes with a few peers at a time, and merge the bits of all ranks.
+    """Exchange envelopes with a few peers at a time until the bits from all ranks are merged.
 
     Raises:
-        ExchangeMismatch: The ranks differ in their calls, their sizes or their grad modes.
+        ExchangeMismatch: The calls, sizes or grad modes differ across ranks.
     """
     checksum = call.routing.checksum
-    any_route = call.routing.rounds[0][0]  # All routes have the same payload and the same bits.
+    any_route = call.routing.rounds[0][0]  # All routes have the same payload and bits.
     bits = local_bits[any_route.peer]
     sums = checksum.initial_sums if checksum else 0
-    scale = 2**any_route.outgoing.checksum_bits  # The sums travel below the other bits.
+    scale = 2**any_route.outgoing.checksum_bits  # The checksum goes in the lowest bits.
     for round_index, routes in enumerate(call.routing.rounds):
         handshake.send(routes, dict.fromkeys(local_bits, bits * scale + sums))
         handshake.receive()
@@ -36,12 +36,12 @@ def verify_collective(call: Call, handshake: Handshake, local_bits: Mapping[int,
         for route in routes:
             peer_bits, peer_sums[route.peer] = divmod(handshake.received_bits[route.peer], scale)
             if call.is_backward:
-                bits &= peer_bits  # A result is None if every input is.
+                bits &= peer_bits  # The resulting gradient is None only if it's None on every rank.
             else:
-                bits |= peer_bits  # A result requires grad if any input does.
+                bits |= peer_bits  # The result requires grad if any rank's input does.
         if checksum:
             sums = checksum.combine(round_index, sums, peer_sums)
-    # Raising only after the last round lets every rank reach the same verdict by itself.
+    # Don't raise errors until after the last round, so that every rank detects them independently.
     if sums and head_sum(sums) != 0:
         _report_wrong_size(call, handshake, any_route.outgoing)
     if not call.is_backward and loses_gradient(bits):
@@ -50,7 +50,7 @@ def verify_collective(call: Call, handshake: Handshake, local_bits: Mapping[int,
 
 
 def _report_wrong_size(call: Call, handshake: Handshake, payload: Payload) -> NoReturn:
-    """Send each rank the size of its chunk in place of the checksum, and name a wrong size."""
+    """After a checksum failure, send each rank its chunk size to find and report the mismatch."""
     plan = call.plan
     rank = call.communicator.rank
     ranks = plan.ranks or range(call.communicator.size)
@@ -70,7 +70,8 @@ def _report_wrong_size(call: Call, handshake: Handshake, payload: Payload) -> No
                     f"the sizes differ: rank {peer} sends a part of size {size}, but rank"
                     f" {rank} expects size {expected} in {plan.operation}.\n{CORRECT_CAT_SIZES}"
                 )
-    # Another rank has found the wrong size and does not answer, so this wait raises its error.
+    # Our sizes were all correct, so another rank must have found the mismatch. It won't reply to
+    # this envelope, and waiting for it will raise that rank's error here.
     handshake.send(routes, dict.fromkeys(positions, 0))
     handshake.receive()
     raise ExchangeMismatch("all sizes agree, but a rank has sent a corrupt checksum")

@@ -1,8 +1,8 @@
-"""Decides which exchanges a CUDA graph may record.
+"""Decides which exchanges can be captured in a CUDA graph.
 
-A replay repeats the NCCL kernels of an exchange, but sends no envelopes and moves nothing on the
-host. Metadata, such as the sizes that ranks discover, may travel during the capture: shapes cannot
-change from one replay to the next.
+Replaying a graph reruns an exchange's NCCL kernels, but it doesn't send envelopes or move any data
+on the host. It's still fine to exchange metadata during capture, e.g. for shape discovery, because
+shapes can't change between replays.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 def check_captured_exchange(endpoint: Endpoint, communicator: Communicator, operation: str) -> None:
-    """Raise an ArgumentError if no call of this Exchange can be captured."""
+    """Raise an ArgumentError if this Exchange doesn't support CUDA graph capture at all."""
     if endpoint.settings.verify:
         raise rank_error(
             communicator,
@@ -49,7 +49,7 @@ def check_captured_exchange(endpoint: Endpoint, communicator: Communicator, oper
 
 
 def check_captured_call(call: Call) -> None:
-    """Raise an ArgumentError unless the replays of a CUDA graph would repeat this call."""
+    """Raise an ArgumentError if replaying a CUDA graph wouldn't reproduce this call."""
     communicator = call.communicator
     operation = call.plan.operation
     if call.is_backward:

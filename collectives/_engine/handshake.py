@@ -1,8 +1,8 @@
-"""Trades the envelopes of one exchange with its peers, and bounds all waits for these peers.
+"""Sends and receives the envelopes for one exchange, and enforces its timeout.
 
-An envelope says which call its sender is in, and holds the payload if that is small and on the CPU
-(see ``_protocol/envelope.py``). A neighbor operation trades one envelope with each peer. The ranks
-of a native collective agree in several rounds (see ``collective_handshake.py``).
+An envelope identifies the call that its sender is making. It also contains the payload if that's
+small and on the CPU (see ``_protocol/envelope.py``). Neighbor operations swap a single envelope
+with each peer, while native collectives need multiple rounds (see ``collective_handshake.py``).
 """
 
 from __future__ import annotations
@@ -32,21 +32,22 @@ if TYPE_CHECKING:
 
 
 class Handshake:
-    """What one run of a call tells its peers, what it has heard, and how long it waits for them.
+    """Tracks the envelopes sent and received during one run of a call, along with its deadline.
 
     Args:
-        call: The exchange.
-        forward: The forward exchange, if this exchange returns its gradients.
-        timeout: The seconds for which the host may be blocked in this exchange.
-        is_async: Whether the exchange returns to its caller before it is complete.
+        call: The call being run.
+        forward: For a backward exchange, the label of the corresponding forward exchange.
+        timeout: How long the host may block in this exchange, in seconds.
+        is_async: Whether the exchange returns to its caller before completing.
 
     Attributes:
-        label: Identifies the exchange in error messages, and to its backward exchange.
-        started: The ``time.monotonic()`` value at which the exchange has started.
-        timeout_start: The value from which the timeout counts.
-        pending: The route, key and bits of the envelope sent to each peer that hasn't replied yet.
-        received_bits: The bits of each peer whose envelope has passed the check. A native
-            collective ends with one entry, which has the merged bits of all ranks.
+        label: Identifies the exchange in error messages and links it to its backward exchange.
+        started: When the exchange started, according to ``time.monotonic()``.
+        timeout_start: The time that the timeout is measured from.
+        pending: For each peer that hasn't replied yet, the route, key and bits of the envelope we
+            sent it.
+        received_bits: The bits from each peer whose envelope has been verified. After a native
+            collective's handshake, there's a single entry with the merged bits from all ranks.
     """
 
     def __init__(
@@ -62,25 +63,25 @@ class Handshake:
         if forward is None:
             label = _label_forward(call, is_async=is_async)
             self._position, self._step = encode_position(label.position)
-            self._forward_numbers = call.communicator.step.backward_of  # A BackwardScope sets this.
+            self._forward_numbers = call.communicator.step.backward_of  # Set by BackwardScope.
             self._pass_kind = _pass_kind_in_backward(call) if inside_backward() else NO_FORWARD
         else:
             label = _label_backward(call, forward)
             self._position, _ = encode_position(label.position)
-            self._step = 0  # The forward exchange has compared the step.
+            self._step = 0  # The step was already compared in the forward exchange.
             self._forward_numbers = forward.sequence_numbers
             self._pass_kind = NO_FORWARD
         self.label = call.communicator.progress.latest = label
 
     @property
     def deadline(self) -> float:
-        """The ``time.monotonic()`` value at which a wait for a peer gives up."""
+        """The ``time.monotonic()`` value at which we stop waiting for a peer."""
         return self.timeout_start + self.timeout
 
     def send(
         self, routes: Iterable[Route], bits: Mapping[int, int], inputs: Sequence[Tensor] = ()
     ) -> None:
-        """Send an envelope along each route, with the bits for its peer and the small inputs."""
+        """Send an envelope on each route, containing that peer's bits and any inline inputs."""
         label = self.label
         connection = self._call.communicator.connection
         last_sent = connection.progress.last_sent
@@ -98,7 +99,7 @@ class Handshake:
             self.pending[peer] = route, key, bits[peer]
 
     def _connect(self, peer: int) -> None:
-        """In a large job, a pair connects just before its first envelope."""
+        """Connect to a peer. In large jobs, this happens lazily, just before the first envelope."""
         connection = self._call.communicator.connection
         # This wait doesn't depend on what the peer is doing. It has no sequence number, so the
         # watchdog never counts it as part of a deadlock.
@@ -107,7 +108,7 @@ class Handshake:
         connection.progress.wait = None
 
     def receive(self, results: Sequence[Tensor] = ()) -> None:
-        """Wait for the pending envelopes, verify them, and copy their tensors to the results.
+        """Wait for the pending envelopes, verify them, and copy inline tensors to ``results``.
 
         Raises:
             ExchangeMismatch: A peer is in a different call.
@@ -124,14 +125,14 @@ class Handshake:
             call.statistics.waited_by_peer[connection.global_ranks[peer]] += waited
             self._accept(peer, envelope, results)
 
-        # The watchdog needs these numbers to prove that a wait can never end.
+        # The watchdog uses these sequence numbers to prove that a wait can never finish.
         connection.progress.wait = None
         connection.progress.last_matched.update(label.sequence_numbers)
         if not call.is_backward:
             call.endpoint.sequence_numbers.update(label.sequence_numbers)
 
     def receive_after_failure(self) -> None:
-        """Verify the pending envelopes that the peers sent before they gave up."""
+        """After a failure, verify any pending envelopes that the peers had already sent."""
         connection = self._call.communicator.connection
         connection.wait_for_confirmations(list(self.pending))
         for peer in list(self.pending):
@@ -142,7 +143,7 @@ class Handshake:
         call = self._call
         route, key, local_bits = self.pending.pop(peer)
         bits = route.verify(envelope, key, self.label)
-        # A native collective compares the grad modes only after its last round.
+        # Native collectives don't compare grad modes until after their last round.
         if not call.is_backward and not call.plan.native and loses_gradient(bits | local_bits):
             here, there = f"rank {call.communicator.rank}", f"rank {peer}"
             if bits & NO_GRAD:
@@ -164,7 +165,7 @@ class Handshake:
         )
 
     def merge_bits(self, bits: int) -> None:
-        """Replace the bits of the peers with those of all ranks, as if one peer had sent them."""
+        """Replace the per-peer bits with a single entry containing the bits from all ranks."""
         any_peer = next(iter(self.received_bits))
         self.received_bits = {any_peer: bits}
 
@@ -174,34 +175,35 @@ class Handshake:
 
 
 def _label_forward(call: Call, *, is_async: bool) -> Label:
-    """Number an exchange, and note its step and the line that has called it."""
+    """Label a forward exchange with the next exchange number, the step and the call site."""
     communicator = call.communicator
     unjoined = communicator.order.has_unjoined
     step = call.endpoint.read_step() + communicator.step.numbers
     position = CallPosition(step, communicator.step.iteration, unjoined, is_async=is_async)
     number = communicator.progress.count = communicator.progress.count + 1
-    # Sending an envelope to a peer adds its sequence number.
+    # The sequence numbers start out empty and are filled in as each envelope is sent.
     return Label(number, call.description, find_call_site(), {}, position)
 
 
 def _label_backward(call: Call, forward: Label) -> Label:
-    """Take the number, the step and the line of the forward exchange."""
+    """Label a backward exchange with its forward exchange's number, step and call site."""
     order = call.communicator.order
     number, _, call_site, _, (step, iteration, _, _, was_async) = forward
     position = CallPosition(
         step, iteration, order.has_unjoined, number in order.retained_numbers, was_async
     )
-    # The autograd thread of a device has no frames of the user's code.
+    # Prefer the forward call site, since there's no user code on a device autograd thread's stack.
     return Label(number, call.description, call_site or find_call_site(), {}, position)
 
 
 def _pass_kind_in_backward(call: Call) -> int:
-    """Return ``REPEATED`` if a checkpoint repeats the exchange, so that no new exchange matches."""
+    """Return ``REPEATED`` for an activation checkpoint's rerun, so it can't match a new call."""
     if call.is_backward:
         return NO_FORWARD
-    # This is a forward exchange during a backward pass, so it is in a checkpoint or in a hook.
+    # A forward exchange during a backward pass must come from either an activation checkpoint or a
+    # hook.
     if call.grad or torch.is_grad_enabled():
         return REPEATED
     if inside_checkpoint() or inside_reentrant_checkpoint():
         return REPEATED
-    return NO_FORWARD  # A hook may make a call that another rank makes after its backward pass.
+    return NO_FORWARD  # A call from a hook may match one that another rank makes after backward.

@@ -16,32 +16,35 @@ from .._runtime.timeouts import start_daemon
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-# Users, launchers and schedulers end a job with these, or announce its end. Windows has only two.
+# The signals that users, launchers and schedulers send to stop a job or warn that it's about to be
+# stopped. Only two of them exist on Windows.
 _NAMES = ("SIGINT", "SIGTERM", "SIGHUP", "SIGUSR1", "SIGUSR2")
 _SIGNALS = [getattr(signal, name) for name in _NAMES if hasattr(signal, name)]
 
 
 class SignalListener:
-    """Observes signals through ``signal.set_wakeup_fd``, without replacing any handler.
+    """Listens for signals using ``signal.set_wakeup_fd``, without replacing any handlers.
 
     Args:
-        on_signal: Called on a background thread for each of those signals that Python will handle.
+        on_signal: Called on a background thread whenever one of the signals in ``_SIGNALS`` arrives
+            and has a Python handler.
     """
 
     def __init__(self, on_signal: Callable[[signal.Signals], None]) -> None:
         self._on_signal = on_signal
         self._writer: socket.socket | None = None
-        # Signals are forwarded to the previous descriptor, which asyncio and Jupyter rely on.
+        # We forward signals to the previous wakeup descriptor, since asyncio and Jupyter rely on
+        # it.
         self._previous_fd = -1
 
     def start(self) -> None:
-        """Install the wakeup descriptor, or reinstall it. Only the main thread can do so."""
+        """Install or reinstall the wakeup descriptor. This is a no-op outside the main thread."""
         if threading.current_thread() is not threading.main_thread():
             return
         if self._writer is None:
             reader, self._writer = socket.socketpair()
             self._writer.settimeout(0)
-            reader.settimeout(None)  # The user may have set a default for all sockets.
+            reader.settimeout(None)  # The user may have set a global default socket timeout.
             self._thread = start_daemon(partial(self._run, reader), "collectives-signals")
         own_fd = self._writer.fileno()
         previous_fd = signal.set_wakeup_fd(own_fd, warn_on_full_buffer=False)
@@ -58,7 +61,7 @@ class SignalListener:
             current_fd = signal.set_wakeup_fd(-1)
             if current_fd == writer.fileno():
                 signal.set_wakeup_fd(self._previous_fd)
-            else:  # Another library has installed its descriptor since, and keeps it.
+            else:  # Another library replaced our descriptor in the meantime, so keep theirs.
                 signal.set_wakeup_fd(current_fd)
         writer.close()
         self._thread.join(0.2)
@@ -75,7 +78,7 @@ class SignalListener:
 
 
 def _write_to_wakeup_fd(fd: int, data: bytes) -> None:
-    if sys.platform == "win32":  # There, it is a socket's handle, which os.write does not accept.
+    if sys.platform == "win32":  # On Windows, fd is a socket handle, which os.write rejects.
         borrowed = socket.socket(fileno=fd)
         try:
             borrowed.send(data)

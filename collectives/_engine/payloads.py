@@ -1,4 +1,4 @@
-"""Posts the tensors that do not fit into envelopes to a transport, and waits for them."""
+"""Sends and receives the tensors that don't fit in envelopes."""
 
 from __future__ import annotations
 
@@ -19,15 +19,15 @@ if TYPE_CHECKING:
     from .call import Call
     from .handshake import Handshake
 
-_LAST_POST_TIMEOUT = 1.0  # Seconds that a failed exchange waits for NCCL to connect.
+_LAST_POST_TIMEOUT = 1.0  # How long a failed exchange waits for NCCL to connect, in seconds.
 
 
 class Payloads:
-    """The separate messages, or the native collective, of one run of a call.
+    """Manages the separate messages or the native collective for one run of a call.
 
     Attributes:
-        messages: The buffer of each bucket. A native collective has no messages.
-        works: The handles of what has been posted and is not complete.
+        messages: One message per bucket. Empty for a native collective.
+        works: Handles for everything that has been posted but hasn't completed yet.
     """
 
     def __init__(
@@ -44,10 +44,10 @@ class Payloads:
         self._unposted = self.messages
 
     def receive_early(self) -> None:
-        """Post the receives that need not wait for the envelopes.
+        """Post any receives that don't have to wait for the envelopes.
 
-        gloo holds a send back until the receiver has announced its buffer. Receiving early lets
-        that announcement travel with the envelope, which saves a round trip.
+        gloo doesn't send data until the receiver has announced its buffer. Posting the receive
+        early lets that announcement go out alongside the envelope, which saves a round trip.
         """
         if self._call.on_device_backend:
             return
@@ -60,7 +60,7 @@ class Payloads:
         self._post_messages(early)
 
     def post(self) -> None:
-        """Post all that has not been posted."""
+        """Post everything that hasn't been posted yet."""
         plan = self._call.plan
         if not plan.native:
             self._post_messages(self._unposted)
@@ -80,20 +80,20 @@ class Payloads:
         self._call_transport(post, self._handshake.deadline)
 
     def _call_transport(self, post: Callable[[], Sequence[Work]], deadline: float) -> None:
-        """Call ``post``, which can block while NCCL connects, if it uses a link that is new."""
+        """Call ``post``. If it uses a new link, this may block while NCCL connects."""
         connection = self._call.communicator.connection
         routing = self._call.routing
         self._has_posted = True
         if routing.device_links <= connection.device_links:
-            # The new messages are waited for first, because peers on this host are blocked until
-            # this rank serves them.
+            # Wait for the new messages first, because peers on the same node are blocked until this
+            # rank handles them.
             self.works[:0] = post()
         else:
             links = routing.device_links
             self.works += connection.connect_device(post, routing.routes, deadline, links)
 
     def wait(self) -> None:
-        """Wait for all that has been posted, and complete the results."""
+        """Wait for everything that was posted, then unpack the results."""
         for work in self.works:
             if work.peer is not None:
                 self._handshake.begin_wait(work.peer, payload=True)
@@ -103,9 +103,10 @@ class Payloads:
         unpack_messages(self._call, self.messages, self._results)
 
     def post_matched_after_failure(self) -> None:
-        """After a failure, post what peers count on, or their streams would hang in NCCL.
+        """After a failure, post the messages that peers expect, so they don't hang in NCCL.
 
-        A peer whose envelope matched posts its payload regardless of this rank's other peers.
+        Once a peer's envelope has matched ours, it posts its payload regardless of what happens
+        with our other peers. Its stream would block forever if we didn't post our side.
         """
         if self._has_posted or not isinstance(self._transport, DeviceTransport):
             return

@@ -1,7 +1,7 @@
-"""Decides how each transfer of a plan is sent, once the shapes of its tensors are known.
+"""Decides how to send each transfer in a plan, once the tensor shapes are known.
 
-A tensor travels inside an envelope, in a message of its own or through a native collective. It
-may also stay on this rank, or have no rank at the other end. The result is plain data.
+A tensor can be sent inside an envelope, in a separate message, or through a native collective. It
+may also be copied locally, or have no rank at the other end. The resulting routing is plain data.
 """
 
 from __future__ import annotations
@@ -27,22 +27,24 @@ if TYPE_CHECKING:
 
 
 class Routing(NamedTuple):
-    """The way of each transfer. Inputs and results are given by their indices in the plan.
+    """Describes how each transfer is sent. Inputs and results are identified by their plan index.
 
     Args:
-        routes: The envelopes that are traded with each peer, by its rank.
-        remote_sends: The inputs that travel to other ranks.
-        differentiable_sends: The inputs whose dtype can have a gradient.
-        differentiable_receives: The results whose dtype can have a gradient.
-        none_grad_results: The results that are ``None`` gradients in every run.
-        volume: The traffic of one run, or ``None`` if this rank has no peer.
-        device_links: What NCCL connects at its first use, whatever the shapes: the communicator
-            of ``plan.ranks``, each peer and direction on it, and each kind of native collective.
-        buckets: The messages that follow the envelopes.
-        copies: The (input, result) pairs of the tensors that this rank sends to itself.
+        routes: The route used to exchange envelopes with each peer, keyed by rank.
+        remote_sends: The inputs that are sent to other ranks.
+        differentiable_sends: The inputs with a dtype that supports gradients.
+        differentiable_receives: The results with a dtype that supports gradients.
+        none_grad_results: The results that are always ``None`` gradients.
+        volume: The traffic for one run, or ``None`` if this rank has no peers.
+        device_links: The connections that NCCL sets up on first use, regardless of tensor shapes.
+            These are the communicator for ``plan.ranks``, each peer and direction on that
+            communicator, and each kind of native collective.
+        buckets: The messages sent after the envelopes.
+        copies: An (input, result) pair for each tensor that this rank sends to itself.
         fills: The results that have no sender.
-        rounds: For a native collective, the routes of each round of envelopes.
-        checksum: For a native ``all_to_all`` of uneven chunks, compares the splits of all pairs.
+        rounds: For a native collective, the routes for each round of envelopes.
+        checksum: For a native ``all_to_all`` with uneven chunks, checks that every pair of ranks
+            agrees on the splits.
     """
 
     routes: dict[int, Route]
@@ -68,10 +70,10 @@ def route_messages(
     *,
     on_device_backend: bool,
 ) -> Routing:
-    """Decide what travels to and from each peer, what is copied, and what is filled."""
+    """Decide which tensors are sent to or received from each peer, copied locally, or filled."""
     rank = where.rank
     context = description.without_tensors()
-    # An envelope is in host memory, so it can hold only CPU tensors.
+    # Envelopes live in host memory, so only CPU tensors can be inlined.
     limit = eager_limit(where.size) if description.device == "cpu" else -1
     outgoing = payloads_by_peer(plan.sends, sent, rank, context, limit, receive=False)
     incoming = payloads_by_peer(plan.receives, expected, rank, context, limit, receive=True)
@@ -115,17 +117,18 @@ def route_native_collective(
     description: Description,
     native: Native,
 ) -> Routing:
-    """Plan the envelopes of a native collective, which moves the tensors itself."""
+    """Set up the envelopes for a native collective. The backend moves the tensors."""
     rank = where.rank
     ranks = plan.ranks or range(where.size)
     own_position = ranks.index(rank)
     transfers = plan.sends + plan.receives
     specs = (*sent, *expected)
     has_splits = any(transfer.splits for transfer in transfers)
-    if has_splits:  # The ranks then differ in their numbers of rows.
+    if has_splits:  # The number of rows differs across ranks, so don't compare it.
         specs = tuple(Spec(shape[1:], dtype) for shape, dtype in specs)
     checksum = None
-    if native.name == "all_to_all" and has_splits:  # Each rank has its own splits.
+    if native.name == "all_to_all" and has_splits:
+        # The splits differ across ranks, so compare them with a checksum instead.
         transfers = tuple(transfer._replace(splits=()) for transfer in transfers)
         checksum = Checksum(plan, ranks, own_position)
     context = description.without_tensors()
@@ -149,7 +152,8 @@ def route_native_collective(
         bytes_sent=sum(spec.nbytes for spec in sent),
         bytes_received=sum(spec.nbytes for spec in expected),
     )
-    # Uneven chunks take another algorithm, and empty tensors connect nothing.
+    # Uneven chunks use a different algorithm, and empty tensors don't open any connections, so each
+    # of these cases counts as a separate link.
     algorithm = (native, plan.ranks, has_splits, volume.bytes_received > 0)
     only_sends = native.name == "reduce" and any(send.peer != rank for send in plan.sends)
     return Routing(
@@ -166,5 +170,5 @@ def route_native_collective(
 
 
 def differentiable_indices(specs: Sequence[Spec]) -> tuple[int, ...]:
-    """Return the indices of the tensors whose dtype can have a gradient."""
+    """Return the indices of the tensors with a dtype that supports gradients."""
     return tuple([i for i, spec in enumerate(specs) if differentiable(spec.dtype)])

@@ -1,4 +1,4 @@
-"""Counts the traffic and the waiting of each operation."""
+"""Tracks traffic and wait times for each operation."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 
 class Volume(NamedTuple):
-    """What one run of a call sends to other ranks and receives from them."""
+    """The traffic to and from other ranks in one run of a call."""
 
     messages_sent: int
     bytes_sent: int
@@ -15,12 +15,12 @@ class Volume(NamedTuple):
 
 
 class Statistics:
-    """Traffic counters for one operation of an Exchange, including its backward pass.
+    """Traffic counters for one of an Exchange's operations, including its backward pass.
 
     Attributes:
-        waited: The seconds for which the host was blocked.
-        waited_by_peer: The part of that time in which it waited for a peer to reach the same call,
-            by global rank.
+        waited: Time the host spent blocked, in seconds.
+        waited_by_peer: How much of that time was spent waiting for each peer to reach the same
+            call, keyed by global rank.
     """
 
     def __init__(self) -> None:
@@ -43,7 +43,7 @@ class Statistics:
             self.waited += waited
 
     def merge(self, other: Statistics, *, sign: int = 1) -> None:
-        """Add the counters of ``other`` or, with ``sign=-1``, subtract them."""
+        """Add the counters from ``other``, or subtract them if ``sign=-1``."""
         self.exchanges += sign * other.exchanges
         self.messages_sent += sign * other.messages_sent
         self.bytes_sent += sign * other.bytes_sent

@@ -1,4 +1,4 @@
-"""Tracks the training loop's current step for the exchanges of one process group."""
+"""Tracks the current training step for one process group's exchanges."""
 
 from __future__ import annotations
 
@@ -16,13 +16,14 @@ T = TypeVar("T")
 
 
 class StepState:
-    """The position of a training loop, which ranks compare, and the observers of that loop.
+    """The position in the training loop, which ranks compare, and the loop's observers.
 
     Attributes:
-        numbers: The numbers that were last passed to ``mark_step``.
-        iteration: The iteration of the latest ``even_steps`` loop that has not run to its end.
-        backward_of: During a hand-written backward, the sequence numbers after its forward.
-        profiler: A framework's profiler, to which exchanges are reported.
+        numbers: The numbers most recently passed to ``mark_step``.
+        iteration: The current iteration of the most recent unfinished ``even_steps`` loop.
+        backward_of: During a hand-written backward, the sequence numbers as of the end of its
+            forward.
+        profiler: The framework's profiler, which exchanges are reported to.
     """
 
     def __init__(self) -> None:
@@ -33,14 +34,14 @@ class StepState:
         self._loss_observer: Callable[[Tensor], None] | None = None
 
     def set_numbers(self, numbers: tuple[int, ...]) -> None:
-        """Label the following exchanges with these numbers."""
+        """Label subsequent exchanges with these numbers."""
         self.numbers = numbers
 
     def iterate(self, batches: Iterator[T]) -> Iterator[T]:
-        """Label exchanges with the iteration, so that a rank that left the loop is detected.
+        """Label exchanges with the iteration, so we can detect a rank that left the loop early.
 
-        A loop that is abandoned keeps its last iteration. Its generator is finalized whenever the
-        garbage collector gets to it, which differs between ranks.
+        If the loop is abandoned, we deliberately keep its last iteration number. The generator is
+        only finalized when the garbage collector gets to it, and that timing varies across ranks.
         """
         outer = self.iteration
         for iteration, batch in enumerate(batches):
@@ -49,26 +50,26 @@ class StepState:
         self.iteration = outer
 
     def set_backward_of(self, sequence_numbers: dict[int, int]) -> None:
-        """Label the following exchanges as the backward of a call, or stop with ``{}``."""
+        """Label subsequent exchanges as the backward of a call. Pass ``{}`` to stop."""
         self.backward_of = sequence_numbers
 
     def observe_next_loss(self, observer: Callable[[Tensor], None]) -> None:
-        """Call ``observer`` once, with the next loss that is joined."""
+        """Call ``observer`` once, with the next loss passed to ``join``."""
         self._loss_observer = observer
 
     def report_loss(self, loss: Tensor) -> None:
-        """Pass a loss that is being joined to the observer, if there is one."""
+        """Forward a loss that was passed to ``join`` to the observer, if there is one."""
         observer = self._loss_observer
         if observer is not None:
             self._loss_observer = None
             observer(loss)
 
     def begin_loop(self, profiler: Profiler | None) -> None:
-        """Report the exchanges of a framework's loop to its profiler."""
+        """Start reporting exchanges to the framework's profiler when its loop begins."""
         self.profiler = profiler
 
     def end_loop(self) -> None:
-        """Forget a framework's loop, which may have stopped in mid-epoch."""
+        """Reset the state when the framework's loop ends, which may happen mid-epoch."""
         self.profiler = None
         self.iteration = None
         self._loss_observer = None

@@ -1,14 +1,17 @@
-"""Verifies in the rounds of ``dissemination.py`` that all pairs of an ``all_to_all`` agree.
+"""Checks that every sender and receiver in an ``all_to_all`` agree on their chunk sizes.
 
-Each pair of ranks has a pseudorandom weight. The sender adds the weighted number of rows that it
-sends, and the receiver subtracts the weighted number that it expects. If any pair disagrees, the
-total over all ranks is zero only by a chance of about 2**-60.
+The check piggybacks on the rounds from ``dissemination.py``. Each pair of ranks gets a pseudorandom
+weight. The sender adds the number of rows it sends times that weight, and the receiver subtracts
+the number it expects times the same weight. If every pair agrees, the total across all ranks is
+zero. If any pair disagrees, the chance of still getting zero is about 2**-60.
 
-A rank has heard from a *window* of consecutive ranks, which triples in each round. The last window
-may wrap around and hold some ranks twice, which would spoil the total. A rank therefore also keeps
-the sum over the first ranks of its window, the *head*, which ends up with each rank exactly once.
-A new head consists of zero, one or two full windows, and the head of the next window. These are
-the lengths for 16 ranks::
+At any point, a rank has the sum over a *window* of consecutive ranks, which triples in size every
+round. The final window may wrap around and include some ranks twice, which would give the wrong
+total. To avoid that, each rank also tracks the sum over a prefix of its window, called the *head*.
+The final head includes every rank exactly once.
+
+In each round, the new head is made of zero, one or two full windows plus the head of the following
+window. For example, these are the lengths with 16 ranks::
 
     rounds   0   1   2   3
     window   1   3   9   27
@@ -31,20 +34,21 @@ if TYPE_CHECKING:
     from .plan import Plan
 
 PRIME = 2**61 - 1
-CHECKSUM_BITS = 122  # The two sums travel as one number, window * PRIME + head.
+CHECKSUM_BITS = 122  # Both sums are packed into one number: window * PRIME + head.
 
 
 class Checksum:
-    """Computes the sums of the rank at ``position`` among the ``ranks`` of an ``all_to_all``.
+    """Computes one rank's checksum for an ``all_to_all``, given its ``position`` in ``ranks``.
 
     Attributes:
-        initial_sums: The sums before the first round, when the window holds only this rank.
+        initial_sums: The sums before the first round, when the window contains only this rank.
     """
 
     def __init__(self, plan: Plan, ranks: Sequence[int], position: int) -> None:
         self._ranks = ranks
         self._position = position
-        # The weight of a pair is a product, so that n ranks need only 2 * n digests.
+        # A pair's weight is the product of a sender weight and a receiver weight, so we only need 2
+        # * n hashes for n ranks.
         senders = _weights(len(ranks), "sender")
         receivers = _weights(len(ranks), "receiver")
         total = 0
@@ -55,20 +59,20 @@ class Checksum:
         self.initial_sums = _pack(window=total, head=total)
 
     def combine(self, round_index: int, local: int, received: Mapping[int, int]) -> int:
-        """Return the sums after a round, given this rank's sums and the sums of each peer."""
+        """Combine this rank's sums with the ones its peers sent in a round."""
         size = len(self._ranks)
         width = 3**round_index
         before = self._ranks[self._position - width]
         after = self._ranks[(self._position + width) % size]
         adjacent = [received[before], local, received[after]]
         windows = [sums // PRIME for sums in adjacent]
-        num_full = (size - 1) // width % 3  # A digit of size - 1 in base 3.
+        num_full = (size - 1) // width % 3  # The base-3 digit of size - 1 for this round.
         head = sum(windows[:num_full]) + head_sum(adjacent[num_full])
         return _pack(window=sum(windows), head=head)
 
 
 def head_sum(sums: int) -> int:
-    """Return the sum over the head. After the last round, this is the total over all ranks."""
+    """Return the head's sum. After the last round, this is the total across all ranks."""
     return sums % PRIME
 
 

@@ -1,8 +1,9 @@
-"""Encodes the records that processes share, and checks the ones that arrive.
+"""Encodes the records that processes share, and validates incoming ones.
 
-Anyone who can reach the store can write to it, and a peer may run another version of the library.
-A record is therefore compared with its type before it is used. This checks only the form. Whether
-a number is a rank of the group, for example, is for the caller to check, with :func:`malformed`.
+Anyone who can reach the store can write to it, and a peer may be running a different version of the
+library. For that reason, we check every record against its expected type before using it. This only
+validates the structure. Other checks, such as whether a number is a valid rank, are up to the
+caller, which can report problems with :func:`malformed`.
 """
 
 from __future__ import annotations
@@ -33,25 +34,26 @@ if TYPE_CHECKING:
     from torch.distributed import Store  # type: ignore[attr-defined]  # not in __all__
 
 T = TypeVar("T")
-# Unlike other text, a path may have the lone surrogates that stand for its undecodable bytes.
+# Unlike other strings, paths may contain lone surrogates, which represent undecodable bytes.
 PathText = NewType("PathText", str)
 
 MAX_RECORD_BYTES = 1 << 20
 _MAX_INTEGER = 1 << 64
-_MAX_COUNTER = 1 << 62  # The store adds signed integers of 64 bits.
+_MAX_COUNTER = 1 << 62  # The store's counters are signed 64-bit integers.
 _EXCERPT_BYTES = 60
-_ENCODER = json.JSONEncoder(ensure_ascii=False)  # json.dumps would create one in every call.
+_ENCODER = json.JSONEncoder(ensure_ascii=False)  # json.dumps would rebuild this on every call.
 _SURROGATE = re.compile(r"[\ud800-\udfff]")
 _NOT_IN_PATH = re.compile(r"[\0\ud800-\udc7f\udd00-\udfff]")
 
 
 def malformed(what: str, data: bytes, problem: str) -> MalformedRecord:
-    """Return the error for a record that cannot be used.
+    """Build the error for an invalid record.
 
     Args:
-        what: What was being read, and by whom, such as ``"the status of rank 1 (rank 0 of 2)"``.
-        data: The record. The message shows its beginning, with control characters escaped.
-        problem: What is wrong with it.
+        what: Which record was being read and by which rank, e.g.
+            ``"the status of rank 1 (rank 0 of 2)"``.
+        data: The raw record. The error shows its first few bytes, with control characters escaped.
+        problem: What's wrong with the record.
     """
     excerpt = repr(data[:_EXCERPT_BYTES])
     if len(data) > _EXCERPT_BYTES:
@@ -64,15 +66,15 @@ def malformed(what: str, data: bytes, problem: str) -> MalformedRecord:
 
 
 def encode(record: object) -> bytes:
-    """Return a record as JSON that :func:`parse` accepts.
+    """Encode a record as JSON that :func:`parse` can read.
 
-    Python represents the undecodable bytes of a path as lone surrogates. They become ``?``.
+    Lone surrogates, which Python uses for undecodable bytes in paths, are replaced with ``?``.
     """
     return _ENCODER.encode(record).encode(errors="replace")
 
 
 def shorten(text: str, max_bytes: int) -> str:
-    """Cut a text so that it takes at most ``max_bytes`` in a record."""
+    """Truncate ``text`` so that it takes up at most ``max_bytes`` once encoded."""
     if 6 * len(text) + 2 <= max_bytes:  # A character takes up to six bytes in JSON.
         return text
     length = min(len(text), max_bytes)
@@ -87,18 +89,18 @@ def parse(kind: type[T], data: bytes, what: str, *, max_bytes: int = ...) -> T: 
 @overload
 def parse(kind: object, data: bytes, what: str, *, max_bytes: int = ...) -> Any: ...
 def parse(kind: object, data: bytes, what: str, *, max_bytes: int = MAX_RECORD_BYTES) -> Any:
-    """Decode JSON from another process, and check that it has the given type.
+    """Decode JSON from another process and check that it has the given type.
 
     Args:
-        kind: ``int``, ``float``, ``str``, ``bool``, ``PathText``, a ``Literal``, or a
-            ``NamedTuple``, ``X | None``, ``list[X]``, ``Sequence[X]``, ``tuple[X, Y]``,
-            ``tuple[X, ...]`` or ``Mapping[str, X]`` of these.
+        kind: The expected type. This can be ``int``, ``float``, ``str``, ``bool``, ``PathText`` or
+            a ``Literal``, or any ``NamedTuple``, ``X | None``, ``list[X]``, ``Sequence[X]``,
+            ``tuple[X, Y]``, ``tuple[X, ...]`` or ``Mapping[str, X]`` built from these.
         data: The result of :func:`encode`.
-        what: What is being read, for the error message.
-        max_bytes: The length of the longest valid record.
+        what: A description of the record, for the error message.
+        max_bytes: The maximum length of a valid record.
 
     Raises:
-        MalformedRecord: ``data`` is anything else.
+        MalformedRecord: ``data`` is too long, isn't valid JSON, or has the wrong type.
 
     Example:
         >>> parse(list[tuple[int, str]], b'[[1, "a"]]', "the list of names")
@@ -117,29 +119,29 @@ def parse(kind: object, data: bytes, what: str, *, max_bytes: int = MAX_RECORD_B
 
 
 def write_record(store: Store, key: str, record: object) -> None:
-    """Set a key of the store to an encoded record."""
+    """Encode a record and write it to the store under ``key``."""
     store.set(key, encode(record).decode())
 
 
 def write_records(store: Store, records: Mapping[str, object]) -> None:
-    """Set several keys of the store to encoded records, in one request."""
+    """Encode multiple records and write them to the store in a single request."""
     values = [encode(record) for record in records.values()]
     store.multi_set(list(records), values)  # type: ignore[attr-defined]  # not in the stubs
 
 
 def write_record_if_unset(store: Store, key: str, record: object) -> bytes:
-    """Set a key unless another process has done so, and return the value that it has now."""
+    """Write a record unless the key is already set, and return the key's current value."""
     return store.compare_set(key, "", encode(record).decode())
 
 
 def read_counter(store: Store, key: str, what: str) -> int:
-    """Return the value of a counter, which starts at 0, in one request.
+    """Read a counter from the store in a single request. Counters start at 0.
 
-    The usual ``store.add(key, 0)`` is not safe. If the value is not a number, a ``TCPStore`` closes
-    the connection of this client, which the user's process groups share.
+    The usual ``store.add(key, 0)`` isn't safe here. If the value isn't a number, ``TCPStore``
+    closes the client's connection, which the user's process groups also depend on.
 
     Raises:
-        MalformedRecord: The value is not a count.
+        MalformedRecord: The stored value isn't a valid count.
     """
     data = store.compare_set(key, "", "0")
     count = parse(int, data, what)
@@ -149,13 +151,13 @@ def read_counter(store: Store, key: str, what: str) -> int:
 
 
 def add_to_counter(store: Store, key: str, amount: int, what: str) -> int:
-    """Check a counter as :func:`read_counter` does, add to it, and return its new value."""
+    """Validate a counter with :func:`read_counter`, add to it, and return the new value."""
     read_counter(store, key, what)
     return store.add(key, amount)
 
 
 def error_class(name: str) -> type[CollectivesError]:
-    """Return the exception class that another rank has named, or ``ExchangeError`` if unknown."""
+    """Look up an exception class reported by another rank, defaulting to ``ExchangeError``."""
     found = vars(errors).get(name)
     if isinstance(found, type) and issubclass(found, CollectivesError):
         return found
@@ -163,7 +165,7 @@ def error_class(name: str) -> type[CollectivesError]:
 
 
 class _WrongTypeError(Exception):
-    """A value does not have its type. The message is what was expected."""
+    """Raised when a value has the wrong type. The message describes what was expected."""
 
 
 def _expect(condition: object, expected: str) -> None:
@@ -172,7 +174,7 @@ def _expect(condition: object, expected: str) -> None:
 
 
 def _convert(kind: Any, value: Any) -> Any:
-    """Return a JSON value as an instance of ``kind``, whose nesting bounds the recursion."""
+    """Convert a JSON value to ``kind``. The recursion only goes as deep as ``kind`` is nested."""
     origin = get_origin(kind)
     arguments = get_args(kind)
     if origin in (Union, types.UnionType):
@@ -181,7 +183,7 @@ def _convert(kind: Any, value: Any) -> Any:
         (present,) = set(arguments) - {types.NoneType}
         return _convert(present, value)
     if origin is Literal:
-        # The types are compared too, because True == 1.
+        # Compare the types as well as the values, since True == 1.
         choices = [(type(choice), choice) for choice in arguments]
         _expect((type(value), value) in choices, f"one of {arguments}")
         return value
@@ -227,6 +229,6 @@ def _convert_scalar(kind: Any, value: Any) -> Any:
 
 @cache
 def _field_types(record: type) -> tuple[Any, ...]:
-    # Modules usually import these only for type checkers.
+    # Modules usually import these names only under TYPE_CHECKING, so we have to supply them.
     hints = get_type_hints(record, localns={"Mapping": Mapping, "Sequence": Sequence})
     return tuple(hints.values())

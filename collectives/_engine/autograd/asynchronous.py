@@ -1,10 +1,11 @@
-"""Runs a plan differentiably, and returns before the results have arrived.
+"""Runs a plan differentiably, returning before the results arrive.
 
-Starting and waiting are separate autograd nodes that swap roles in the backward pass, so the
-computation between them overlaps with communication in both passes::
+The start and the wait are separate autograd nodes that swap roles in the backward pass. This lets
+the computation between them overlap with communication in both passes. The bottom row shows what
+each node does in backward::
 
     inputs --> _Start --empty output--> _Wait --> results
-               waits for the gradients  starts to send the gradients
+               waits for the gradients  starts sending the gradients
 """
 
 from __future__ import annotations
@@ -67,7 +68,7 @@ def start_communicate(
     fill: float = 0,
     device: torch.device | None = None,
 ) -> Callable[[], Sequence[Tensor]]:
-    """Start ``communicate``, and return a function that waits for the results."""
+    """Start an async ``communicate`` and return a function that waits for the results."""
     communicator = endpoint.communicator
     is_local = communicator.is_single_process or is_dry_run(communicator, tensors)
     if is_local or transforms_active() or forward_ad_active():
@@ -92,10 +93,10 @@ def start_gradient_exchange(
     *,
     device: torch.device,
 ) -> Callable[[], Sequence[Tensor | None]]:
-    """Start sending gradients from a hand-written backward, and return a function that waits.
+    """Start sending gradients from a hand-written backward, and return a wait function.
 
-    ``specs`` describes both the sends and the receives of the plan. A gradient that is
-    ``None``, or that has no source rank, arrives as ``None``. The caller must always wait.
+    ``specs`` describes both the plan's sends and its receives. A gradient is received as ``None``
+    if it was sent as ``None`` or has no source rank. The caller must always call the wait function.
     """
     inputs = [Signature(shape, dtype, device) for shape, dtype in specs]
     call = prepare_call(endpoint, plan, inputs, None, device, grad=False, phase="backward")
@@ -105,17 +106,19 @@ def start_gradient_exchange(
 def _start_recorded(
     call: Call, grad_flags: RequiresGradFlags, tensors: Sequence[Tensor], fill: float
 ) -> Callable[[], Sequence[Tensor]]:
-    """Start an exchange. Its wait records it in the autograd graph if it needs a backward."""
+    """Start an exchange. If it needs a backward, the wait adds it to the autograd graph."""
     communicator = call.communicator
     is_chained = call.endpoint.settings.is_chained
     if not grad_flags.has_sends:
         allow_backward(call)
-    with torch.no_grad():  # A detached input would hide whether it needs a snapshot.
+    # Use no_grad rather than detach(), which would hide whether an input needs a snapshot.
+    with torch.no_grad():
         request = async_request.start(call, tensors, fill=fill, bits=grad_flags.bits)
     started = _StartedExchange(call, grad_flags, request, tensors)
     inputs = prepare_inputs(communicator, tensors)[0] if is_chained else tensors
     start_output = _Start.apply(started, *inputs)  # type: ignore[no-untyped-call]
-    # A checkpoint must repeat the start on all ranks, even if the wait lies outside of it.
+    # An activation checkpoint has to rerun the start on all ranks, even if the wait is outside the
+    # checkpoint.
     record_no_grad_exchange(call.endpoint, call.device)
     unwaited = _Unwaited(started)
     stream = current_stream(call.device)
@@ -126,7 +129,7 @@ def _start_recorded(
         flow = started.flow()
         if flow.is_no_grad:
             record_without_backward(call)
-            allow_backward(call)  # A join may have come since the start.
+            allow_backward(call)  # join may have been called since the exchange started.
             return results
         if call.plan.has_ties:
             wait_for_stream(stream, tensors)
@@ -135,8 +138,10 @@ def _start_recorded(
             Backward(call, started.label, grad_flags, flow, tensors, results),
             results,
         )
-        # Only the wait is on the token chain, because a backward pass may run before it.
-        # After a join, one rank may read a sum by itself, so only its results lead to a backward.
+        # Only the wait goes on the token chain, because a backward pass may run between the start
+        # and the wait. The exception is a collective that's waited for after a join. A single rank
+        # may be reading its result (e.g. a sum), so its backward should only run if the result is
+        # used.
         is_late = unwaited.is_joined and call.plan.collective
         start = prepare_inputs(communicator, [start_output])[0] if is_late else [start_output]
         is_on_chain = is_chained and not is_late
@@ -149,7 +154,7 @@ def _start_recorded(
 
 
 class _StartedExchange:
-    """What the autograd nodes of one asynchronous exchange share. It keeps no input or result."""
+    """State shared by an async exchange's autograd nodes. It doesn't keep inputs or results."""
 
     def __init__(
         self,
@@ -166,25 +171,25 @@ class _StartedExchange:
         self._wait_for_gradients: Callable[[], Gradients] | None = None
 
     def flow(self) -> GradientFlow:
-        """Return which transfers have a gradient, once the envelopes have been verified."""
+        """Return which transfers have a gradient. The envelopes must already be verified."""
         return self.grad_flags.resolve(self._handshake.received_bits, self._aliases)
 
     def expect_gradients(self, wait: Callable[[], Gradients]) -> None:
-        """Keep the result of :meth:`Backward.start` for :meth:`take_gradients`."""
+        """Store the wait function from :meth:`Backward.start` for :meth:`take_gradients`."""
         self._wait_for_gradients = wait
 
     def take_gradients(self, ctx: Any) -> Gradients:
-        """In the backward of the node ``ctx``, wait for the gradient of each input."""
+        """Wait for each input's gradient. Called from the backward of the autograd node ``ctx``."""
         wait = self._wait_for_gradients
         assert wait is not None
-        self._wait_for_gradients = None  # The graph must not keep the gradients alive.
+        self._wait_for_gradients = None  # Don't let the graph keep the gradients alive.
         gradients = wait()
         prepare_for_none_grads(ctx, gradients, self.grad_flags.requires_grad)
         return gradients
 
 
 class _Start(torch.autograd.Function):
-    """Connects the inputs of an asynchronous exchange to an empty output, and waits in backward."""
+    """Connects an async exchange's inputs to an empty output. Its backward waits for gradients."""
 
     @staticmethod
     def forward(ctx: Any, started: _StartedExchange, *_inputs: Tensor) -> Tensor:
@@ -199,7 +204,7 @@ class _Start(torch.autograd.Function):
 
 
 class _Wait(torch.autograd.Function):
-    """Connects the output of :class:`_Start` to the results, and starts sending in backward."""
+    """Connects :class:`_Start`'s output to the results. Its backward starts sending gradients."""
 
     @staticmethod
     def forward(
@@ -223,22 +228,22 @@ class _Wait(torch.autograd.Function):
         if not will_run_backward(ctx.start_node):
             has_gradient = any(x is not None for x in started.take_gradients(ctx))
             if has_gradient and ctx.start_node is None:
-                # The graph of the inputs was freed before the wait. This gradient makes the hook
-                # from prepare_inputs raise an error.
+                # The inputs' graph was freed before the wait. Return a gradient to trigger the hook
+                # installed by prepare_inputs, which raises an error.
                 grad_start = empty_output(started.call.device)
         return None, None, None, grad_start
 
 
 class _Unwaited:
-    """Takes the place of a wait that has not come by the next ``join``.
+    """Stands in for an async exchange's wait if ``join`` is called before it.
 
-    A peer that has waited, if only to log the result, runs the backward exchange, so this rank must
-    too. This rank runs the exchange even if its handle is gone, because the handle's lifetime may
-    depend on the garbage collector. The node is not connected to the inputs, whose graph a later
-    wait may need.
+    Any peer that did wait will run the backward exchange, even if it only wanted to log the result,
+    so this rank has to run it as well. We do that even if the user dropped the handle, because the
+    handle's lifetime may depend on the garbage collector. The stand-in autograd node isn't
+    connected to the inputs, since a later wait may still need their graph.
 
     Attributes:
-        is_joined: Whether a ``join`` has come before the wait.
+        is_joined: Whether ``join`` was called before the wait.
     """
 
     def __init__(self, started: _StartedExchange) -> None:
@@ -246,17 +251,18 @@ class _Unwaited:
         self.call = call = started.call
         self._started = started
         self._others: dict[int, Recordable] = {}
-        # Without envelopes, a None gradient would look the same as a lost gradient.
+        # This needs envelopes. Without them, we couldn't tell a None gradient from a lost one.
         if call.endpoint.settings.is_chained and call.has_envelopes and not inside_backward():
             self._others = call.communicator.order.open_chain().unwaited
-            # The previous exchange is verified by now. Without a backward, it doesn't need a join.
+            # The previous exchange has been verified by now. If it turned out to have no backward,
+            # join can ignore it.
             previous = next(reversed(self._others.values()), None)
             if previous is not None:
                 previous.cancel_if_no_grad()
             self._others[started.label.number] = self
 
     def cancel(self) -> None:
-        """Record nothing at the next ``join``."""
+        """Stop the next ``join`` from adding a stand-in node for this exchange."""
         self._others.pop(self._started.label.number, None)
 
     def cancel_if_no_grad(self) -> None:
@@ -265,19 +271,20 @@ class _Unwaited:
             self.cancel()
 
     def record(self) -> None:
-        """Put a node on the token chain."""
+        """Add the stand-in autograd node to the token chain."""
         self.is_joined = True
         apply_ordered(_UnwaitedNode, self.call.communicator, self, [])
 
     def start_backward(self, token: Tensor) -> None:
-        """Tell the peers that this rank has no gradients, while the backward pass goes on."""
+        """Tell the peers that this rank has no gradients, without blocking the backward pass."""
         call = self.call
         started = self._started
         call.communicator.verify_latest()
         flow = started.flow()
         if flow.is_no_grad:
             return
-        # With ties, no input equals these results. The shares of None gradients do not matter.
+        # Dummy values for the tie handling in max and min, chosen so that no input equals the
+        # result. It doesn't matter how the gradients are split, since they're all None.
         zero = torch.zeros((), device=call.device)
         inputs = [zero.expand(spec.shape) for spec in call.sent]
         results = [zero + 1] * len(inputs)
@@ -297,7 +304,7 @@ class _Unwaited:
 
 
 class _UnwaitedNode(torch.autograd.Function):
-    """Runs the backward of an exchange whose results this rank does not have."""
+    """Runs the backward of an exchange that this rank never waited for."""
 
     @staticmethod
     def forward(ctx: Any, position: ChainPosition, _: Tensor, unwaited: _Unwaited) -> Any:

@@ -1,4 +1,4 @@
-"""Prepares gradients and tangents for sending, and matches what arrives to the tensors."""
+"""Prepares gradients and tangents for sending, and maps received ones back to their tensors."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 def share_among_ties(gradient: Tensor | None, matches: Tensor, counts: Tensor) -> Tensor | None:
-    """Return this rank's share of the gradient of a maximum or minimum; see ``Plan.has_ties``."""
+    """Return this rank's share of the gradient for a max or min. See ``Plan.has_ties``."""
     return None if gradient is None else gradient / counts * matches
 
 
@@ -32,9 +32,9 @@ def to_dense(gradient: Tensor | None) -> Tensor | None:
 
 
 def drop_integers(specs: Sequence[Spec], values: Sequence[Tensor | None]) -> list[Tensor | None]:
-    """Select the gradients or tangents of floating-point and complex tensors, for sending.
+    """Keep only the gradients or tangents that belong to floating-point and complex tensors.
 
-    Sparse gradients are made dense, because the receiver knows only their shape and dtype.
+    Sparse gradients are converted to dense, because the receiver only knows their shape and dtype.
     """
     pairs = zip(specs, values, strict=True)
     return [to_dense(x) for spec, x in pairs if differentiable(spec.dtype)]
@@ -74,7 +74,7 @@ def send_tangents(
     tangents: Sequence[Tensor | None],
     run: Callable[[Call, Sequence[Tensor]], Sequence[Tensor]],
 ) -> list[Tensor | None]:
-    """Send the tangents of the inputs along the same plan, and return the outputs' tangents."""
+    """Send the inputs' tangents using the same plan, and return the outputs' tangents."""
     tangents = drop_integers(call.sent, tangents)
     check_not_vectorized(call, tangents)
     filled = zeros_for_none_grads(call.device, call.tangent.sent, tangents)

@@ -1,4 +1,4 @@
-"""Runs a plan in plain tensor code: without a process group, or in a dry run."""
+"""Runs a plan as plain tensor code, for dry runs and when there's no process group."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def run_locally(
     fill: float,
     device: torch.device | None,
 ) -> list[Tensor]:
-    """Do what ``communicate`` does without a request, so that exporters can trace the call."""
+    """Emulate ``communicate`` without creating a request, so that exporters can trace the call."""
     communicator = endpoint.communicator
     sent = [spec_of(x) for x in tensors]
     if expected is None:

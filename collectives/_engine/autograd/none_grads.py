@@ -1,11 +1,12 @@
 """Prepares the graph upstream of an exchange for a ``None`` gradient.
 
-An exchange can return a gradient to some ranks only, as in a broadcast or at the end of an open
-ring. DDP handles that. FSDP and DeepSpeed ZeRO reduce only the gradients that exist locally, so
-they would hang, or silently sum the gradients of different parameters.
+An exchange may return a gradient on only some ranks, e.g. in a broadcast or at the boundary of a
+non-periodic ring. DDP can handle that, but FSDP and DeepSpeed ZeRO only reduce the gradients that
+exist locally. They would either hang or silently sum gradients from different parameters.
 
-Such parameters therefore get zeros instead of ``None``. The zeros are added at the parameter rather
-than at the exchange, where a non-finite derivative in between would turn them into NaN.
+To prevent that, we give their parameters zeros instead of ``None``. We insert the zeros at the
+parameter rather than at the exchange, because a non-finite derivative anywhere in between would
+turn them into NaN.
 """
 
 from __future__ import annotations
@@ -34,25 +35,30 @@ _VISITED = "collectives.visited"
 
 
 def propagate_none_grads(ctx: Any) -> None:
-    """Let ``None`` flow from a node to the leaves, and give sharded parameters zeros instead.
+    """Propagate ``None`` from an autograd node to the leaves, but give sharded parameters zeros.
 
-    Call this from a ``backward`` that may return ``None`` where other ranks return a gradient.
-    Repeated calls visit each node of the graph only once.
+    Call this from any ``backward`` that may return ``None`` while other ranks return a gradient.
+    Each node in the graph is only visited once, even across repeated calls.
     """
     stack = [ctx]
     while stack:
         for node, _ in stack.pop().next_functions:
             if node is None or _VISITED in node.metadata:
                 continue
-            # Storing the edges does the work of graph.protect, without a second walk.
+            # Storing the edges has the same effect as autograd_graph.protect and saves a second
+            # walk.
             node.metadata[_VISITED] = node.next_functions
-            if is_sparse_embedding_node(node):  # Never sharded, and SparseAdam rejects dense zeros.
+            if is_sparse_embedding_node(node):
+                # Skip sparse embeddings. They're never sharded, and SparseAdam rejects dense zeros.
                 continue
             stack.append(node)
-            # Other custom Functions keep their zeros, because their backward may communicate.
+            # Only let None through hook nodes. Other custom Functions still get zeros, because
+            # their backward may communicate.
             if is_hook_node(node):
                 node.set_materialize_grads(False)
-            elif is_to_local_node(node):  # DTensor's other Functions fail on plain zeros.
+            elif is_to_local_node(node):
+                # Create the zeros here, because DTensor's other Functions fail on plain zero
+                # tensors.
                 node.set_materialize_grads(True)
             leaf = getattr(node, "variable", None)
             if isinstance(leaf, torch.nn.Parameter) and is_sharded_parameter(leaf):
@@ -62,10 +68,10 @@ def propagate_none_grads(ctx: Any) -> None:
 def replace_placeholders(
     specs: Sequence[Spec], devices: Sequence[torch.device], placeholders: Sequence[Tensor]
 ) -> list[Tensor]:
-    """Return tensors that are never read, to take the place of a receiver's ``placeholders``.
+    """Replace a receiver's ``placeholders`` with dummy tensors that are never read.
 
-    The placeholders get no gradient, but they stay in the graph, because DDP and FSDP wait for the
-    backward pass to reach the parameters that they were computed from.
+    The placeholders don't get a gradient, but they stay in the graph, because DDP and FSDP wait for
+    the backward pass to reach the parameters they were computed from.
     """
     tensors = [
         torch.empty((), dtype=spec.dtype, device=device).expand(spec.shape)
@@ -88,13 +94,15 @@ class _Replace(torch.autograd.Function):
         recorded = [x for x in gradients if x is not None and x.requires_grad]
         if not recorded:
             return (None,) * len(ctx.needs_input_grad)
-        # With create_graph=True, only these zeros lead the next backward pass to the exchange.
+        # With create_graph=True, the next backward pass can only reach the exchange through these
+        # zeros.
         zero = recorded[0].flatten()[:0].sum().real
         zeros = [zero.to(device, dtype).expand(shape).clone() for shape, dtype, device in ctx.like]
         return None, *zeros
 
 
 def _fill_none_grad(parameter: Tensor, gradients: Sequence[Tensor | None]) -> None:
-    # A hook may not replace None with a tensor. The hooks that reduce .grad run after this one.
+    # Hooks aren't allowed to replace None with a tensor, so set .grad directly. The hooks that
+    # reduce .grad run after this one.
     if gradients[0] is None and parameter.grad is None and parameter.requires_grad:
         parameter.grad = torch.zeros_like(parameter, dtype=getattr(parameter, "grad_dtype", None))
