@@ -82,8 +82,8 @@ class AsyncRequest(Request):
         super().post()
         if self.handshake.pending:
             communicator = self._call.communicator
-            # Let the watchdog know that this rank isn't holding back any payload until an envelope
-            # arrives.
+            # Let the watchdog know that all of this rank's payloads are posted, so none of them
+            # is waiting for an envelope.
             communicator.progress.last_matched.update(self.handshake.label.sequence_numbers)
             communicator.verify_later(self._verify_late)
 

@@ -47,8 +47,8 @@ class Checksum:
     def __init__(self, plan: Plan, ranks: Sequence[int], position: int) -> None:
         self._ranks = ranks
         self._position = position
-        # A pair's weight is the product of a sender weight and a receiver weight, so we only need 2
-        # * n hashes for n ranks.
+        # A pair's weight is the product of a sender weight and a receiver weight, so we only need
+        # 2 * n hashes for n ranks.
         senders = _weights(len(ranks), "sender")
         receivers = _weights(len(ranks), "receiver")
         total = 0

@@ -139,9 +139,9 @@ def _start_recorded(
             results,
         )
         # Only the wait goes on the token chain, because a backward pass may run between the start
-        # and the wait. The exception is a collective that's waited for after a join. A single rank
-        # may be reading its result (e.g. a sum), so its backward should only run if the result is
-        # used.
+        # and the wait. If a collective is waited for after a join, even the wait stays off the
+        # chain. A lone rank might be reading the result (e.g. a sum), so the backward exchange
+        # should only run if a loss depends on that result.
         is_late = unwaited.is_joined and call.plan.collective
         start = prepare_inputs(communicator, [start_output])[0] if is_late else [start_output]
         is_on_chain = is_chained and not is_late
