@@ -1,8 +1,8 @@
 """Tests whether each rank can be reached at the address that gloo would use.
 
-A rank listens on that address and on its other ones, and its peers connect to all of them. If only
-another address can be reached, the fix is to use its interface. If none can, the cause is
-probably a firewall.
+Each rank listens on that address as well as its other addresses, and its peers try connecting to
+all of them. If only one of the other addresses works, the fix is to use that interface. If none of
+them work, the cause is probably a firewall.
 """
 
 from __future__ import annotations
@@ -21,27 +21,27 @@ from .._network.transports.address import default_address, external_addresses, g
 from .._network.transports.nics import SocketAddress, family_of, is_loopback
 from .finding import Finding
 
-# These limit the sockets that a rank opens at once.
+# Limits on how many sockets a rank opens at the same time.
 _MAX_PEERS = 32
 _MAX_ALTERNATIVES = 8
 
 
 class Listener(NamedTuple):
-    """A listening socket, and the name of its interface."""
+    """A listening socket and the name of its interface."""
 
     endpoint: SocketAddress
     interface: str
 
 
 class Network(NamedTuple):
-    """Where a rank listens.
+    """The addresses that a rank is listening on.
 
     Args:
-        node: The :func:`~collectives._network.transports.nics.network_identity` of the rank.
-        used: The listener on the address that gloo would use, if that is known.
+        node: The rank's :func:`~collectives._network.transports.nics.network_identity`.
+        used: The listener on the address that gloo would use, if known.
         origin: Why gloo would use that address.
-        alternatives: The listeners on other addresses, with the most promising one first.
-        ports: The range from which the system chooses gloo's ports.
+        alternatives: The listeners on other addresses, most promising first.
+        ports: The port range that the OS picks gloo's ports from.
     """
 
     node: str
@@ -55,9 +55,9 @@ class ConnectionAttempt(NamedTuple):
     """The result of connecting to one peer.
 
     Args:
-        peer: The rank of the peer.
-        failure: Why its gloo address could not be reached, or an empty string if it could.
-        reachable_interfaces: Its other interfaces that could be reached.
+        peer: The peer's rank.
+        failure: Why the peer's gloo address was unreachable, or an empty string on success.
+        reachable_interfaces: Which of the peer's other interfaces were reachable.
     """
 
     peer: int
@@ -66,7 +66,7 @@ class ConnectionAttempt(NamedTuple):
 
 
 def explain_default_address() -> tuple[str | None, str]:
-    """Return the address that torch's gloo uses, if that is known, and the reason for it."""
+    """Return the address that gloo uses by default, if known, and why it uses that one."""
     address = default_address()
     names = gloo_interfaces()
     if names:
@@ -79,7 +79,7 @@ def explain_default_address() -> tuple[str | None, str]:
 def start_listening(
     address: str | None, origin: str, store: Store, sockets: ExitStack, *, is_single_node: bool
 ) -> Network:
-    """Listen on gloo's address until ``sockets`` is closed. Between nodes, also use the others."""
+    """Listen on gloo's address (plus the others, if multi-node) until ``sockets`` is closed."""
     names = interface_names()
 
     def listen(addresses: list[str]) -> list[Listener]:
@@ -108,12 +108,12 @@ def start_listening(
 
 
 def interface_names() -> dict[str, str]:
-    """Map each address of this node to the name of its interface."""
+    """Map each of this node's addresses to the name of its interface."""
     return {entry.address: entry.interface for entry in nics.list_addresses()}
 
 
 def _first_addresses(names: Mapping[str, str]) -> set[str]:
-    """Return the first address of each interface. ``GLOO_SOCKET_IFNAME`` can select no other."""
+    """Return each interface's first address, the only one ``GLOO_SOCKET_IFNAME`` can select."""
     first_of_interface: dict[str, str] = {}
     for address, interface in names.items():
         first_of_interface.setdefault(interface, address)
@@ -121,14 +121,14 @@ def _first_addresses(names: Mapping[str, str]) -> set[str]:
 
 
 def peers_to_try(rank: int, size: int) -> list[int]:
-    """Return all other ranks, or the following ones in a large job."""
+    """Return the ranks to connect to: all others, or just the next few in a large job."""
     count = min(size - 1, _MAX_PEERS)
     distances = range(1, count + 1)
     return [(rank + distance) % size for distance in distances]
 
 
 def peers_that_try(rank: int, size: int) -> list[int]:
-    """Return the ranks for which :func:`peers_to_try` includes ``rank``."""
+    """Return the ranks that will try to connect to ``rank``. See :func:`peers_to_try`."""
     distances = peers_to_try(0, size)
     return [(rank - distance) % size for distance in distances]
 
@@ -136,7 +136,7 @@ def peers_that_try(rank: int, size: int) -> list[int]:
 def try_peers(
     local: Network, peers: Mapping[int, Network], timeout: float
 ) -> list[ConnectionAttempt]:
-    """Connect to the listeners of ``peers``, within ``timeout`` seconds."""
+    """Try connecting to each peer's listeners, giving up after ``timeout`` seconds."""
     endpoints = []
     for network in peers.values():
         if network.used is not None and network.node != local.node:
@@ -159,20 +159,20 @@ def try_peers(
 
 
 def try_connecting(host: str, port: int, timeout: float) -> str:
-    """Return why a port cannot be reached, or an empty string if it can."""
+    """Try connecting to a port. Return the reason it failed, or an empty string on success."""
     try:
         socket.create_connection((host, port), timeout).close()
     except TimeoutError:
         return nics.TIMED_OUT
     except OSError as error:
         return error.strerror or str(error)
-    except (OverflowError, UnicodeError):  # The endpoint may have come from the store.
+    except (OverflowError, UnicodeError):  # The endpoint may be untrusted input from the store.
         return "not an address and a port"
     return ""
 
 
 def wait_for_store(host: str, port: int, timeout: float) -> Finding | None:
-    """Wait until the store accepts connections, and return the finding if it does not."""
+    """Wait for the store to accept connections, and return a finding if it never does."""
     deadline = time.monotonic() + timeout
     while True:
         failure = try_connecting(host, port, timeout=min(timeout, 5.0))
@@ -188,12 +188,13 @@ def wait_for_store(host: str, port: int, timeout: float) -> Finding | None:
 
 
 def explain(network: Network, attempts: Mapping[int, ConnectionAttempt]) -> Iterator[Finding]:
-    """Explain why peers could not reach a rank. ``attempts`` maps each of them to its result.
+    """Explain why peers couldn't reach a rank. ``attempts`` maps each peer to its result.
 
-    The messages leave out the rank's own address, so that ranks with one cause share one finding.
+    The messages omit the rank's own address, so that ranks with the same problem are grouped under
+    a single finding.
     """
     failures = {attempt.failure for attempt in attempts.values()}
-    failures.discard("")  # This stands for success.
+    failures.discard("")  # An empty string means success.
     if network.used is None or not failures:
         return
     address = network.used.endpoint.address
@@ -246,7 +247,7 @@ def check_families(networks: Mapping[int, Network]) -> Iterator[Finding]:
 
 
 def _working_interface(network: Network, attempts: Mapping[int, ConnectionAttempt]) -> str | None:
-    """Return the first other interface of a rank that all of its peers have reached."""
+    """Return the rank's first alternative interface that all of its peers could reach."""
     for listener in network.alternatives:
         name = listener.interface
         if all(name in attempt.reachable_interfaces for attempt in attempts.values()):
@@ -264,4 +265,4 @@ def _ephemeral_ports() -> str:
     with suppress(OSError):
         setting = Path("/proc/sys/net/ipv4/ip_local_port_range").read_text()
         return "-".join(setting.split())
-    return "49152-65535"  # This is the default of macOS and Windows.
+    return "49152-65535"  # The default on macOS and Windows.

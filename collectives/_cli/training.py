@@ -1,6 +1,7 @@
 """Runs the small training job that the doctor uses to check the user's devices.
 
-Each check takes an Exchange on a ring of all ranks. It returns a line for the report, or raises.
+Each check takes an Exchange over a ring of all ranks. It returns a line for the report, or raises
+an exception if the check fails.
 ``collectives.testing.gradcheck`` can't be used here, because it starts its own ranks on CPUs.
 """
 
@@ -22,15 +23,15 @@ from ..nn import ClipLoss
 
 _STEPS = 3  # DDP rebuilds its buckets in the second step, and calls are cached after the first.
 _WIDTH = 8
-# The global batch takes 2 MiB, so a job with few ranks also tests large messages.
+# Makes the global batch 2 MiB, so that jobs with few ranks also test large messages.
 _LARGE_BATCH = 2**15
-_TOLERANCE = 1e-9  # The job runs in float64, to which TF32 does not apply.
+_TOLERANCE = 1e-9  # The job runs in float64, so TF32 doesn't affect it.
 _TIMED_CALLS = 20
 
 
 # ---- losses --------------------------------------------------------------------------------------
-# Each loss has two forms. The first is a rank's loss. The second takes the features of all ranks,
-# and computes the sum of their losses in plain torch.
+# Each loss comes in two versions. The first computes one rank's loss. The reference version takes
+# every rank's features and computes the sum of their losses in plain PyTorch.
 
 
 def _exchange(ring: Exchange, x: Tensor) -> Tensor:
@@ -44,7 +45,7 @@ def _exchange_reference(chunks: list[Tensor]) -> Tensor:
 
 
 def _all_gather(ring: Exchange, x: Tensor) -> Tensor:
-    keys = ring.all_gather(x).cumsum(0)  # The running sum depends on the order of the ranks.
+    keys = ring.all_gather(x).cumsum(0)  # cumsum makes the result sensitive to rank order.
     return (x @ keys.T).logsumexp(1).sum()
 
 
@@ -86,17 +87,18 @@ def check_gradients(
     *,
     is_uneven: bool = False,
 ) -> str:
-    """Train a layer under DDP, and compare the gradient of each step with a single CPU process."""
+    """Train a layer with DDP, and check each step's gradient against a single CPU process."""
     layer = nn.Linear(_WIDTH, _WIDTH, bias=False, device=ring.device, dtype=torch.float64)
     model = DistributedDataParallel(layer)
     optimizer = torch.optim.SGD(model.parameters(), lr=1e-5)
     sizes = [_LARGE_BATCH // ring.size + 1] * ring.size
-    if is_uneven:  # These losses compare all pairs of samples, so their batches are small.
+    if is_uneven:  # These losses compare all pairs of samples, so keep the batches small.
         sizes = [2 + rank % 3 for rank in range(ring.size)]
-    generator = torch.Generator().manual_seed(0)  # Every rank generates the batches of all ranks.
+    generator = torch.Generator().manual_seed(0)  # Each rank generates every rank's batch.
     errors = []
     for step in range(1, _STEPS + 1):
-        # In float32, nodes with different CPUs could round the samples by more than the tolerance.
+        # Use float64. In float32, rounding differences between CPU models could exceed the
+        # tolerance.
         samples = torch.randn(sum(sizes), _WIDTH, generator=generator, dtype=torch.float64)
         batches = samples.split(sizes)
         optimizer.zero_grad()
@@ -108,7 +110,7 @@ def check_gradients(
         (expected,) = torch.autograd.grad(mean_loss, weight)
         assert layer.weight.grad is not None
         error = float(layer.weight.grad.cpu().dist(expected) / expected.norm())
-        if not error <= _TOLERANCE:  # This includes NaN.
+        if not error <= _TOLERANCE:  # Also catches NaN.
             raise ValueError(
                 f"in step {step}, the gradient on rank {ring.rank} differs from one process by a"
                 f" relative {error:.0e}. Do not train with this setup, and please open an issue"
@@ -120,7 +122,7 @@ def check_gradients(
 
 
 def compare_speed(ring: Exchange) -> str:
-    """Time a small ``all_gather`` beside torch's, which checks nothing and needs equal sizes."""
+    """Time a small ``all_gather`` against PyTorch's, which has no checks and needs equal sizes."""
     x = torch.ones(1, device=ring.device)
 
     def gather_with_torch() -> Tensor:
@@ -134,7 +136,7 @@ def compare_speed(ring: Exchange) -> str:
 
 
 def time_shift(ring: Exchange, count: int) -> float:
-    """Verify a shift of ``count`` elements, and return the seconds that it takes."""
+    """Check that shifting ``count`` elements works, and return how long it takes in seconds."""
     block = torch.full((count,), float(ring.rank), device=ring.device)
     source = (ring.rank - 1) % ring.size
     if (ring.shift(block) != source).any():
@@ -143,7 +145,7 @@ def time_shift(ring: Exchange, count: int) -> float:
 
 
 def _time(call: Callable[[], Tensor]) -> float:
-    """Return the median seconds until the result of a call is ready on its device."""
+    """Return the median time, in seconds, until a call's result is ready on its device."""
     times = []
     for _ in range(_TIMED_CALLS):
         start = time.perf_counter()

@@ -1,16 +1,16 @@
 """Probes peers to find the rank that is stalling an exchange, and notifies them of failures.
 
-A rank that has waited for a few seconds sends its peer a *status probe* over their connection. A
-background thread on the peer sends a *status reply*, whatever the peer is doing. If the peer is
-waiting too, it passes on the reply to its own probe. That way, the name of the *straggler* is sent
-back along the chain::
+After waiting for a few seconds, a rank sends a *status probe* to its peer over their connection. A
+background thread on the peer sends back a *status reply*, regardless of what the peer is doing. If
+the peer is also waiting, it forwards the reply it got to its own probe. That way, the identity of
+the *straggler* propagates back along the chain::
 
     rank 0  --probes-->  rank 1  --probes-->  rank 2, which doesn't reply
             <-- "rank 1 cannot reach rank 2"
 
-This distinguishes a rank that is slow or elsewhere from one that is unreachable. Replies only
-affect the wording of a warning or a timeout. A missing reply never ends a wait, because a healthy
-rank is also unresponsive while it holds the GIL or is suspended.
+This distinguishes a rank that's slow or busy with something else from one that's unreachable.
+Replies only affect the wording of warnings and timeout errors. A missing reply never aborts a wait,
+because a healthy rank also stops responding while it's holding the GIL or is suspended.
 
 An *exit message* contains the cause of a failure, or the reason why its sender exited. It explains
 a closed connection without using the store (see ``_network/transports/links.py``).
@@ -47,22 +47,22 @@ if TYPE_CHECKING:
 _log = logging.getLogger("collectives")
 
 _PROBE = b""
-_RECORD_OVERHEAD_BYTES = 256  # A record needs less than this besides its one long text.
-_MAX_CPU_SHARE = 0.005  # The share of a core that polling should use.
+_RECORD_OVERHEAD_BYTES = 256  # Upper bound on a record's size, excluding its one long text field.
+_MAX_CPU_SHARE = 0.005  # The fraction of a CPU core that polling is allowed to use.
 
 # All durations are in seconds.
 _POLL_INTERVAL = 0.05
 _MAX_POLL_INTERVAL = 0.25
 _MIN_PROBE_INTERVAL = 0.2
-# The first wait that is this long is logged. A rank may be slow in every epoch, so each further
-# warning about a straggler in the same state needs a wait that is longer by the factor.
+# Warn the first time a wait takes WARN_AFTER seconds. A rank may be slow in every epoch, so we only
+# warn again about a straggler in the same state if the wait is _WARN_FACTOR times longer.
 WARN_AFTER = 10.0
 _WARN_FACTOR = 10
-# On an overloaded node, replies are often late. A rank must be unresponsive this long to be logged.
+# Replies are often late on an overloaded node, so wait this long before logging "unreachable".
 _MIN_UNREACHABLE = 3.0
-# A rank that exits without a failure assumes that a message has been delivered after this long.
+# A rank that's exiting cleanly assumes that a message has been delivered after this long.
 _DELIVERY_TIMEOUT = 10.0
-# A failing rank waits at most this long for a peer, so that it ends within 3 s of its timeout.
+# Maximum time a failing rank waits for a peer, chosen so that it exits within 3 s of its timeout.
 _MAX_FAILURE_DELAY = 1.6
 
 
@@ -70,12 +70,13 @@ class Straggler(NamedTuple):
     """The rank at the end of a chain of waits.
 
     Args:
-        state: What is known about the straggler. It is "waiting" in this group, or "held up" in
-            another.
+        state: What we know about the straggler. "waiting" means that it's blocked in this group,
+            and "held up" that it's blocked in another group.
         rank: The straggler's rank.
-        text: A clause that describes the state, for messages.
-        prober: If the straggler is unreachable, the rank whose probe it hasn't replied to.
-        is_lost: Whether its node may be gone. Otherwise it is only frozen, as by holding the GIL.
+        text: A clause describing the state, for use in messages.
+        prober: If the straggler is unreachable, the rank whose probe went unanswered.
+        is_lost: Whether its node may be down, as opposed to the process just being frozen (e.g.
+            while holding the GIL).
     """
 
     state: Literal[
@@ -88,14 +89,14 @@ class Straggler(NamedTuple):
 
     @property
     def broken_link(self) -> tuple[int, int] | None:
-        """The prober and the rank, if it is unreachable."""
+        """``(prober, rank)`` if the straggler is unreachable, or ``None`` otherwise."""
         if self.prober is None:
             return None
         return self.prober, self.rank
 
     @classmethod
     def from_status(cls, rank: int, status: Status) -> Straggler:
-        """Describe a rank by its own status."""
+        """Describe a rank based on the status it reported."""
         if status.exit_reason:
             text = f"rank {rank} {status.exit_reason}"
             return cls("exited", rank, text)
@@ -113,11 +114,11 @@ class Straggler(NamedTuple):
 
 
 class ExitMessage(NamedTuple):
-    """The last message of a rank to its peers.
+    """The last message that a rank sends to its peers.
 
     Args:
-        cause: Why the group has failed, or ``None`` if it has not.
-        exit_reason: Otherwise, why the rank exited.
+        cause: Why the group failed, or ``None`` if it didn't.
+        exit_reason: Why the rank exited, if there was no failure.
     """
 
     cause: Cause | None
@@ -125,7 +126,7 @@ class ExitMessage(NamedTuple):
 
 
 class _Reply(NamedTuple):
-    """A peer's status reply, and the ``time.monotonic()`` value at which it was probed."""
+    """A peer's status reply, along with the ``time.monotonic()`` time when we sent the probe."""
 
     straggler: Straggler
     probed_at: float
@@ -135,10 +136,11 @@ class StatusProbe:
     """Sends and replies to one connection's status probes, on a thread that never blocks.
 
     Args:
-        host: The transport. Until it is open, there is no one to probe.
-        progress: The progress of this rank.
-        watchdog: The source of what the store knows.
-        on_failure: Called by :meth:`poll` with a cause from a peer, to end this rank's wait.
+        host: The host transport. No peers can be probed until it's open.
+        progress: This rank's progress.
+        watchdog: Provides information from the store.
+        on_failure: Called by :meth:`poll` with a cause received from a peer, to interrupt this
+            rank's wait.
     """
 
     def __init__(
@@ -154,26 +156,27 @@ class StatusProbe:
         self._watchdog = watchdog
         self._on_failure = on_failure
         self._lock = host.links.lock
-        self._pending_probes: dict[int, float] = {}  # When each was sent, by peer.
+        self._pending_probes: dict[int, float] = {}  # Peer -> when we sent the probe.
         self._replies: dict[int, _Reply] = {}
-        self._round_trips: dict[int, list[float]] = {}  # The two shortest, by peer.
+        self._round_trips: dict[int, list[float]] = {}  # Peer -> its two shortest round trips.
         self._exit_messages: dict[int, ExitMessage] = {}
         self._received_cause: Cause | None = None
         self._notified_at: float | None = None
-        self._last_reachable = 0.0  # The last poll at which no rank seemed to be unreachable.
-        self._warn_after: dict[str, float] = {}  # By the state of the straggler.
-        self._straggler: Straggler | None = None  # Of this rank's wait, at the last poll.
+        self._last_reachable = 0.0  # Time of the last poll that found no unreachable rank.
+        self._warn_after: dict[str, float] = {}  # Straggler state -> warning threshold.
+        self._straggler: Straggler | None = None  # The straggler found by the last poll.
         self._stopped = threading.Event()
 
     def start(self) -> None:
-        """Poll on a thread."""
+        """Start polling on a background thread."""
 
         def poll_loop() -> None:
             interval = _POLL_INTERVAL
             while not self._stopped.wait(min(interval, stall_seconds() / 4)):
                 start = time.thread_time()
                 self.poll(time.monotonic())
-                # A poll looks at every link while holding the GIL, so with many links we poll less.
+                # Each poll checks every link while holding the GIL, so poll less often when there
+                # are many links.
                 affordable = (time.thread_time() - start) / _MAX_CPU_SHARE
                 interval = min(max(_POLL_INTERVAL, affordable), _MAX_POLL_INTERVAL)
 
@@ -181,7 +184,7 @@ class StatusProbe:
         start_daemon(poll_loop, "collectives-status-probe")
 
     def stop(self) -> None:
-        """Let the thread end."""
+        """Tell the polling thread to exit."""
         self._stopped.set()
         _running.discard(self)
 
@@ -197,7 +200,8 @@ class StatusProbe:
         if wait is None:
             return
 
-        # Until it stalls, this exchange may yet complete, and be the last that this rank needs.
+        # Don't fail an exchange until it stalls. It may still complete, and it may be the last one
+        # this rank needs.
         has_stalled = now - wait.since > stall_seconds()
         if cause is not None and has_stalled:
             if self._progress.wait is wait:
@@ -213,17 +217,17 @@ class StatusProbe:
             self._receive_status_messages(wait, now)
             if wait is None:
                 return None
-            # A short timeout would otherwise expire before anything is known.
+            # Probe sooner if the timeout is short, or it would expire before we get a reply.
             probe_delay = min(probe_delay_seconds(), wait.timeout / 4)
             waited = now - wait.since
             if waited > probe_delay:
-                # The streams of the others may wait too, so their watchdogs must wake up.
+                # Other peers' streams may be blocked on us, so probe them to wake their watchdogs.
                 for peer in (wait.peer, *self._progress.blocked_peers(wait)):
                     self._send_probe(peer, wait, now)
             return self._find_straggler(wait, now)
 
     def _send_probe(self, peer: int | None, wait: Wait, now: float) -> None:
-        """Probe a peer, unless a probe is pending or its last reply is recent."""
+        """Probe a peer, unless a probe is already pending or the peer replied recently."""
         if peer is None or peer in self._pending_probes:
             return
         reply = self._latest_reply(peer, wait)
@@ -260,7 +264,7 @@ class StatusProbe:
         self._round_trips[peer] = samples[:2]
 
     def _describe_self(self, wait: Wait | None, now: float) -> Straggler:
-        """Return the reply to a probe: the straggler of this rank's own wait, or else this rank."""
+        """Build the reply to a probe: the straggler that's blocking us, or else this rank."""
         status = self._progress.status(wait)
         local = Straggler.from_status(self._rank, status)
         if local.state == "exited":
@@ -272,14 +276,15 @@ class StatusProbe:
             return local
         if downstream.rank == self._rank and downstream.state != "unreachable":
             return local  # An old reply from this rank has come back around a cycle.
-        # If a signal handler blocks during a wait, this rank still seems to wait after the message
-        # has arrived. Its peers then appear to form a cycle, but the handler is the real cause.
+        # If a signal handler blocks during a wait, this rank appears to keep waiting even after its
+        # message arrives. That looks like a cycle of waiting ranks, but the real cause is the
+        # handler.
         if local.state == "signaled" and downstream.state == "waiting":
             return local
         return downstream
 
     def _add_location(self, local: Straggler) -> Straggler:
-        """Add to the description of this rank where the thread that makes its calls is."""
+        """Add the current code location of the user's thread to this rank's description."""
         thread = self._progress.thread
         location = "" if thread is None else locate_thread(thread)
         if not location:
@@ -287,7 +292,7 @@ class StatusProbe:
         return local._replace(text=f"{local.text}. Rank {self._rank} is now {location}")
 
     def _find_in_other_groups(self) -> Straggler | None:
-        """Describe this rank if it waits for a lost one in another process group."""
+        """Report this rank as "held up" if an unreachable rank blocks it in another group."""
         for other in _running.copy():
             found = other._straggler
             if found is None:
@@ -298,31 +303,32 @@ class StatusProbe:
         return None
 
     def _latest_reply(self, peer: int, wait: Wait) -> _Reply | None:
-        """Return a peer's latest reply, unless it is about an earlier wait."""
+        """Return a peer's latest reply, unless it belongs to an earlier wait."""
         reply = self._replies.get(peer)
         if reply is None or reply.probed_at < wait.since:
             return None
         return reply
 
     def _reply_timeout(self, peer: int) -> float:
-        """Return the seconds after which a reply from ``peer`` is overdue."""
+        """Return how many seconds ``peer`` has to reply before it's considered overdue."""
         samples = self._round_trips.get(peer, [])
-        if len(samples) < 2:  # A single reply may have been late for another reason.
+        if len(samples) < 2:  # Don't trust a single sample, which may have been delayed.
             return reply_timeout(self._watchdog.health.round_trip)
         return reply_timeout(samples[0])
 
     def _failure_delay(self, peer: int) -> float:
-        """Return the seconds for which a failing rank waits for a message from ``peer``."""
+        """Return how many seconds a failing rank should wait for a message from ``peer``."""
         return min(self._reply_timeout(peer), _MAX_FAILURE_DELAY)
 
     def _find_straggler(self, wait: Wait, now: float) -> Straggler | None:
-        """Return what is known about a wait, or ``None`` while the first reply may still come."""
+        """Return the straggler behind a wait, or ``None`` if the first reply may still arrive."""
         peer = wait.peer
         if peer is None:
             return Straggler("unknown", self._rank, "the ranks are connecting")
         probed_at = self._probed_at(peer, wait)
         unresponsive_for = 0.0 if probed_at is None else now - probed_at
-        # In a long wait, a peer that holds the GIL for a moment does not count as lost.
+        # Allow more time during a long wait, so that a peer that briefly holds the GIL isn't
+        # reported as lost.
         waited = now - wait.since
         limit = max(self._reply_timeout(peer), waited / 10)
         if unresponsive_for > limit:
@@ -344,7 +350,7 @@ class StatusProbe:
         peer = wait.peer
         assert peer is not None
         text = f"rank {self._rank} cannot reach rank {peer}"
-        # A peer that has written about this link to the store is still running.
+        # If the peer reported this link as broken in the store, it must still be running.
         this_link = [(self._rank, peer), (peer, self._rank)]
         if self._watchdog.peer_status(wait).broken_link in this_link:
             text += ", although both are running, so the network between them is broken or full"
@@ -352,14 +358,14 @@ class StatusProbe:
             text += f", which has not answered for {seconds:.0f} s"
             if self._watchdog.health.is_unresponsive:
                 text += ", and neither has the store"
-        # The death of a peer on this node would have closed its sockets.
+        # If a peer on this node had died, its sockets would have closed.
         is_lost = not self._host.is_on_this_node(peer)
         return Straggler("unreachable", peer, text, prober=self._rank, is_lost=is_lost)
 
     # ---- warnings and failures -------------------------------------------------------------------
 
     def _warn(self, wait: Wait, straggler: Straggler, now: float) -> None:
-        """Log a wait that is much longer than the waits that have been logged."""
+        """Warn about a long wait, but only if it's much longer than the last one we reported."""
         waited = now - wait.since
         threshold = self._warn_after.get(straggler.state, _first_warning_delay(straggler))
         if waited <= threshold:
@@ -369,15 +375,15 @@ class StatusProbe:
         self._warn_after[straggler.state] = _WARN_FACTOR * waited
         if self._host.size - 1 <= reporting.MAX_WARNING_RANKS:
             self._log_wait(wait, straggler, waited)
-        else:  # This needs the store, which must not block the polling thread.
+        else:  # Counting warnings uses the store, so keep it off the polling thread.
             log = partial(self._log_wait_unless_others_have, wait, straggler, waited)
             start_daemon(log, "collectives-warning")
 
     def _log_wait_unless_others_have(self, wait: Wait, straggler: Straggler, waited: float) -> None:
-        """Log a wait, unless enough ranks have already logged a similar one."""
+        """Log a long wait, unless enough other ranks have already logged a similar one."""
         magnitude = int(math.log10(max(waited, 1)))
         count = self._watchdog.count_warning(f"{straggler.state}/{magnitude}")
-        if count is None:  # Without the store, leave it to the ranks next to the straggler.
+        if count is None:  # The store is unavailable, so only the straggler's direct peers warn.
             is_chosen = straggler.rank == wait.peer
         else:
             is_chosen = count <= reporting.MAX_WARNING_RANKS
@@ -397,9 +403,10 @@ class StatusProbe:
         )
 
     def find_cause(self, error: Exception, wait: Wait | None) -> Cause:
-        """Return the cause of the error that has ended an exchange of this rank."""
+        """Return the root cause of an error that interrupted one of this rank's exchanges."""
         if isinstance(error, ConnectionLostError):
-            # Over gloo, the exit message precedes the close, but a Unix socket can overtake it.
+            # Over gloo, the exit message always arrives before the connection closes. But a Unix
+            # socket can close first, so give the message time to arrive.
             self.wait_for_exit(error.peer)
         received = self.received_cause()
         if received:
@@ -419,7 +426,7 @@ class StatusProbe:
         return Cause("PeerLost", self._rank, text, is_rank_lost=True)
 
     def _explain_timeout(self, wait: Wait) -> Cause:
-        """Return the cause for a wait that has timed out. It is raised as ``ExchangeTimeout``."""
+        """Return the cause for a wait that timed out, to be raised as ``ExchangeTimeout``."""
         straggler = self._wait_for_straggler(wait)
         hint = _hint(wait, straggler)
         text = (
@@ -435,7 +442,7 @@ class StatusProbe:
         )
 
     def _wait_for_straggler(self, wait: Wait) -> Straggler:
-        """Return the straggler, which is known by now unless the timeout was very short."""
+        """Return the straggler. This only has to wait for a reply if the timeout was very short."""
         peer = wait.peer
         assert peer is not None
         while True:
@@ -447,7 +454,7 @@ class StatusProbe:
                 probed_at = self._probed_at(peer, wait)
             if straggler is not None:
                 return straggler
-            if probed_at is None:  # Another thread has closed the transport.
+            if probed_at is None:  # Another thread closed the transport.
                 return Straggler("unknown", self._rank, "this rank has closed its connections")
             unresponsive_for = now - probed_at
             if unresponsive_for > _MAX_FAILURE_DELAY:
@@ -457,7 +464,7 @@ class StatusProbe:
     # ---- exit messages ---------------------------------------------------------------------------
 
     def send_exit_message(self, cause: Cause | None) -> None:
-        """Tell all peers why the group has failed or, without a cause, why this rank is exiting.
+        """Tell all peers why the group failed or, if ``cause`` is ``None``, why we're exiting.
 
         Only the first call has an effect.
         """
@@ -478,9 +485,9 @@ class StatusProbe:
                 self._host.links.wait_for_exit_message(peer, deadline)
 
     def wait_for_delivery(self) -> None:
-        """Wait until all peers confirm our exit message. Without it, an exit looks like a crash.
+        """Wait for all peers to confirm our exit message. Otherwise, we'd seem to have crashed.
 
-        A peer that has recently been sent data gets more time.
+        Peers that we recently sent data to get extra time.
         """
         assert self._notified_at is not None
         for peer in self._host.links.peers:
@@ -502,7 +509,7 @@ class StatusProbe:
             time.sleep(_POLL_INTERVAL)
 
     def _is_unreachable(self, peer: int, cause: Cause) -> bool:
-        """Return whether the broken link of a cause keeps ``peer`` from replying to this rank."""
+        """Return whether the broken link in ``cause`` prevents ``peer`` from replying to us."""
         if cause.broken_link is None:
             return False
         prober, unresponsive = cause.broken_link
@@ -511,7 +518,7 @@ class StatusProbe:
         return peer == unresponsive
 
     def received_cause(self) -> Cause | None:
-        """Return the first cause of a failure that a peer sent. A new one is also forwarded."""
+        """Return the first failure cause received from a peer, and forward it if it's new."""
         with self._lock:
             exit_messages = list(self._receive_exit_messages().values())
             for peer, data in self._host.links.receive_causes().items():
@@ -563,16 +570,16 @@ def _parse_reply(peer: int, data: bytes) -> Straggler:
 
 
 def _first_warning_delay(straggler: Straggler) -> float:
-    """Return the seconds after which the first wait for a straggler in this state is logged."""
+    """Return how long to wait before first warning about a straggler in this state, in seconds."""
     if straggler.state == "signaled":  # The job may have only seconds left.
         return 0.0
-    if straggler.state == "unknown":  # Many ranks take long to connect.
+    if straggler.state == "unknown":  # Connecting can take a long time in a large job.
         return _WARN_FACTOR * WARN_AFTER
     return WARN_AFTER
 
 
 def _hint(wait: Wait, straggler: Straggler) -> str:
-    """Return the advice for a warning or a timeout, in case the straggler is not only slow."""
+    """Return the hint for a warning or timeout error, in case the straggler isn't just slow."""
     if straggler.state == "unreachable":
         return (
             f"Check whether the host of rank {straggler.rank} is up, and whether the host of rank"
@@ -588,8 +595,8 @@ def _hint(wait: Wait, straggler: Straggler) -> str:
     label = wait.label
     hint = hint_for_missing_rank(label.description, label.position)
     if label.description.is_backward:
-        # Unless it has exited, the peer may just as well be stuck before its backward pass.
+        # Unless the peer exited, it could equally be stuck somewhere before its backward pass.
         stuck = "Check whether that rank is blocked in a call that only some ranks make."
-        # The more likely cause comes first. With unjoined exchanges, that is a missing join.
+        # List the more likely cause first. If there are unjoined exchanges, it's a missing join().
         hint = f"{hint} {stuck}" if label.position.unjoined else f"{stuck} {hint}"
     return hint

@@ -1,31 +1,31 @@
 """Detects stalled exchanges that can never complete, and shares the first cause of a failure.
 
-Envelopes reveal a mismatch between two ranks that address each other. What remains is a rank that
-waits for an envelope that will never be sent, because its peer has exited, has closed the Exchange,
-or is itself waiting, in a cycle. Only that peer knows whether it is merely late, so the waiting
-rank asks the peer through these keys of the store:
+When two ranks are talking to each other, their envelopes reveal any mismatch. The watchdog covers
+the remaining case: a rank is waiting for an envelope that will never be sent, because its peer
+exited, closed the Exchange, or is stuck in a cycle of waiting ranks. Only the peer can tell whether
+it's just running late, so the waiting rank checks with it through these store keys:
 
-``status/<rank>``  What a rank is doing. It is written after a second of waiting.
-``left/<rank>``    Who waits for ``<rank>``, although ``<rank>`` has exited or closed an Exchange.
-``cycle/<rank>``   Who waits for ``<rank>``, in what looks like a cycle.
-``stream/<rank>``  The latest ranks to hold back a payload for which this rank's stream may wait.
-``cause``          Why the group has failed. The first rank to write it wins.
-``warned/<kind>``  How many ranks have waited long enough to log a warning. Only a few do log it.
+``status/<rank>``  What the rank is doing. Written after it has waited for one second.
+``left/<rank>``    A rank that's waiting for ``<rank>``, which has exited or closed an Exchange.
+``cycle/<rank>``   A rank that's waiting for ``<rank>`` in a suspected cycle.
+``stream/<rank>``  The latest ranks with an unposted payload that may block ``<rank>``'s stream.
+``cause``          Why the group failed. The first rank to write it wins.
+``warned/<kind>``  How many ranks have waited long enough to warn. Only a few actually log it.
 
-For example, rank 0 waits for rank 1, and rank 1 waits for rank 0:
+For example, suppose that ranks 0 and 1 are waiting for each other:
 
-1. Both stall, and publish a status that names their peer.
-2. One of them, say rank 0, follows the statuses and arrives back at itself. The statuses may be out
-   of date, so it asks for confirmations: it writes 0 to ``cycle/1`` and 1 to ``cycle/0``.
-3. Each rank finds the request under its own key, and checks that it has not sent what the other
-   rank waits for. It confirms that in the field ``blocks`` of its next status.
-4. Rank 0 sees both confirmations and writes the ``cause``, which ends the waits of both ranks.
+1. Both ranks stall and publish a status that identifies their peer.
+2. One of them, say rank 0, follows the chain of statuses and ends up back at itself. The statuses
+   may be out of date, so it requests confirmation by writing 0 to ``cycle/1`` and 1 to ``cycle/0``.
+3. Each rank finds the request under its own key and checks that it hasn't sent the message the
+   other rank is waiting for. It confirms this in the ``blocks`` field of its next status.
+4. Rank 0 sees both confirmations and writes the ``cause``, which unblocks both ranks.
 
-A rank that is not waiting may just have a long step, so it leaves the store alone until it exits
-or receives a status probe from a peer.
+A rank that isn't waiting may just be in the middle of a long step, so it doesn't touch the store
+until it exits or receives a status probe from a peer.
 
-No verdict here depends on how long an answer takes. The watchdog's own thread may block in the
-store indefinitely, so other threads use the store only through ``StoreHealth.attempt``.
+None of the watchdog's conclusions depend on how long a response takes. Its own thread may block on
+the store indefinitely, so other threads must only access the store through ``StoreHealth.attempt``.
 """
 
 from __future__ import annotations
@@ -64,10 +64,10 @@ T = TypeVar("T")
 
 _log = logging.getLogger("collectives")
 
-_READERS = "cause/readers"  # The rendezvous has keys of its own under the same prefix.
-_MAX_HOPS = 64  # The most statuses that a rank follows, and thus the longest cycle that is found.
+_READERS = "cause/readers"  # The rendezvous has its own keys under the same prefix.
+_MAX_HOPS = 64  # Maximum number of statuses to follow, and so the longest cycle we can detect.
 _MAX_PENDING_SENDERS = 8  # Maximum number of entries under each ``stream/<rank>`` key.
-_MAX_LISTED = 8  # The most ranks of a cycle whose exchanges an error shows.
+_MAX_LISTED = 8  # Maximum number of ranks in a cycle to list, with their exchanges, in an error.
 
 # All durations are in seconds.
 _POLL_INTERVAL = 0.25
@@ -76,31 +76,32 @@ _READERS_POLL_INTERVAL = 0.02
 
 
 def poll_interval(elapsed: float) -> float:
-    """Return the seconds until the next look at a wait that has lasted ``elapsed`` seconds.
+    """Return the number of seconds until the next poll, for a wait that has lasted ``elapsed``.
 
-    The longer a stall lasts, the less likely it is to change, so the load on the store falls.
+    The longer a stall lasts, the less likely it is to change, so we back off to reduce the load on
+    the store.
     """
     stalled = elapsed - stall_seconds()
     return min(_MAX_POLL_INTERVAL, stalled / 8)
 
 
 class _PendingSender(NamedTuple):
-    """A rank that has yet to post the payload of the exchange with this sequence number."""
+    """A rank that hasn't yet posted its payload for the exchange with this sequence number."""
 
     rank: int
     sequence_number: int
 
 
 class Watchdog:
-    """Monitors the exchanges of one connection.
+    """Monitors one connection's exchanges.
 
     Args:
-        rank: The rank of this process.
+        rank: This process's rank.
         size: The number of ranks.
-        progress: The progress of this rank.
+        progress: This rank's progress.
         store: A store reserved for this connection.
-        on_failure: Called by :meth:`poll` with the cause, to end this rank's wait.
-        health: What the process knows about the responsiveness of that store.
+        on_failure: Called by :meth:`poll` with the cause, to interrupt this rank's wait.
+        health: Tracks whether the store is responding.
     """
 
     def __init__(
@@ -120,8 +121,8 @@ class Watchdog:
         self._on_failure = on_failure
         self._published = Status()
         self._publish_lock = threading.Lock()
-        self._activity: object = None  # The exchange and the wait that the last poll saw.
-        self._was_probed = False  # Whether a peer has probed this rank during that activity.
+        self._activity: object = None  # The exchange and wait seen at the last poll.
+        self._was_probed = False  # Whether a peer has probed this rank since _activity changed.
         self._unchanged_since = 0.0
         self._next_poll = 0.0
         self._peer_status: tuple[Wait | None, Status] = None, Status()
@@ -129,7 +130,7 @@ class Watchdog:
         self._stopped = threading.Event()
 
     def start(self, alive: Callable[[], bool], on_destroyed: Callable[[], None]) -> None:
-        """Poll on a thread, which calls ``on_destroyed`` and ends once ``alive()`` is false."""
+        """Start a polling thread that calls ``on_destroyed`` and exits if ``alive()`` is false."""
 
         def watch() -> None:
             while True:
@@ -145,36 +146,36 @@ class Watchdog:
         start_daemon(watch, "collectives-watchdog")
 
     def stop(self) -> None:
-        """Let the thread end, as soon as the store has answered its current request."""
+        """Tell the polling thread to exit as soon as its current store request returns."""
         self._stopped.set()
 
     # ---- called by other threads -----------------------------------------------------------------
 
     def record_probe(self) -> None:
-        """Take part in proofs from now on, because a peer has stalled."""
+        """Record that a stalled peer probed this rank, so it starts helping to detect deadlocks."""
         self._was_probed = True
 
     def share(self, cause: Cause) -> Cause:
-        """Publish a cause unless another rank already has, and return the published one."""
+        """Publish a cause unless another rank already did, and return whichever came first."""
         published = self.health.attempt(partial(self._set_cause, cause))
         return published or cause
 
     def announce_exit(self) -> None:
-        """Publish that this rank will post no more exchanges. Only ranks that wait for it fail."""
+        """Announce that this rank is done with exchanges. Only ranks waiting for it will fail."""
         if not self._published.exit_reason:
             status = self._progress.status(wait=None)
             self.health.attempt(partial(self._publish, status))
 
     def wait_for_readers(self) -> None:
-        """Keep the store alive until all ranks have called this, having learned of the failure.
+        """After a failure, keep the store alive until every rank has called this method.
 
-        The store usually ends with rank 0. A rank without connections can learn the cause only
-        there.
+        The store usually goes away when rank 0 exits, and it's the only place where a rank that has
+        no connections can find the cause.
         """
         self.health.attempt(partial(self._add, _READERS, 1))
         if self._rank != 0:
             return
-        # A waiting rank first has to stall, and then needs a few requests.
+        # Allow enough time for a waiting rank to stall and then make a few requests.
         seconds = stall_seconds() + reply_timeout(2 * self.health.round_trip)
         deadline = time.monotonic() + seconds
         while time.monotonic() < deadline:
@@ -184,7 +185,7 @@ class Watchdog:
             time.sleep(_READERS_POLL_INTERVAL)
 
     def peer_status(self, wait: Wait) -> Status:
-        """Return the status of this wait's peer as of the last poll. This never blocks."""
+        """Return the status of the peer in ``wait``, as of the last poll. Never blocks."""
         polled_wait, status = self._peer_status
         return status if polled_wait is wait else Status()
 
@@ -194,13 +195,13 @@ class Watchdog:
         return None if status is None else status.exit_reason
 
     def count_warning(self, kind: str) -> int | None:
-        """Increment the number of ranks with this warning. Return it, or ``None`` on failure."""
+        """Increment and return the count of ranks with this warning, or ``None`` if that fails."""
         return self.health.attempt(partial(self._add, f"warned/{kind}", 1))
 
     # ---- the watchdog thread ---------------------------------------------------------------------
 
     def poll(self, now: float) -> None:
-        """Look at this rank's progress once. The store is not used while exchanges complete."""
+        """Check this rank's progress once. Doesn't use the store as long as exchanges complete."""
         wait = self._progress.wait
         activity = (self._progress.latest, wait)
         if activity != self._activity:
@@ -212,7 +213,7 @@ class Watchdog:
         elapsed = now - self._unchanged_since
         is_working = wait is None and not self._was_probed and not self._progress.exit_reason
         if is_working or elapsed < stall_seconds():
-            if self._published.peer is not None:  # The store still shows a wait that is over.
+            if self._published.peer is not None:  # The store still shows a wait that's finished.
                 self._publish(self._progress.status(wait=None))
             return
         if now < self._next_poll:
@@ -226,7 +227,7 @@ class Watchdog:
             self._on_failure(first_cause)
 
     def _find_cause(self, wait: Wait | None) -> Cause | None:
-        """Publish the status of this stalled rank, and return why its group fails, if it does."""
+        """Publish this stalled rank's status, and return a cause if the group has to fail."""
         status = self._progress.status(wait)
         if self._progress.has_streams:
             status = self._track_streams(status, wait)
@@ -241,10 +242,10 @@ class Watchdog:
         return cause or self._find_cycle(status)
 
     def _blocked_rank(self, key_prefix: str) -> PublishedStatus | None:
-        """Return the rank that has asked, if it waits for something that this one has not sent.
+        """Return the rank asking for confirmation, if it's waiting on a message we haven't sent.
 
         Args:
-            key_prefix: The kind of key under which it has asked, "left" or "cycle".
+            key_prefix: Which kind of request to look for, either "left" or "cycle".
         """
         rank = self._read(int, f"{key_prefix}/{self._rank}")
         if rank is None:
@@ -263,10 +264,11 @@ class Watchdog:
     # ---- streams ---------------------------------------------------------------------------------
 
     def _track_streams(self, status: Status, wait: Wait | None) -> Status:
-        """Account for the waits of streams, which the host does not see.
+        """Account for waits on device streams, which are invisible to the host.
 
-        A rank that waits for an envelope holds back its payloads, and tells the peers concerned. A
-        rank that is told so counts as waiting, because it may be blocked in a device sync.
+        A rank that's waiting for an envelope hasn't posted its payloads yet, so it notifies the
+        affected peers. Those peers then count as waiting, since they may be blocked in a device
+        sync.
         """
         if wait is None or wait.peer is None:
             return self._add_stream_wait(status)
@@ -274,18 +276,18 @@ class Watchdog:
         return status
 
     def _announce_unposted_payloads(self, wait: Wait) -> None:
-        """Tell the peers of this exchange that its payloads have not been posted."""
+        """Notify this exchange's peers that we haven't posted its payloads yet."""
         for peer, number in self._progress.blocked_peers(wait).items():
-            # Several stalled ranks may write this key. Keep their entries, because only the key's
-            # owner knows which of them its stream waits for. If a concurrent update drops an entry,
-            # the next poll writes it again.
+            # Multiple stalled ranks may write this key. Keep their entries, because only the key's
+            # owner knows which of them its stream is waiting for. If a concurrent update drops an
+            # entry, the next poll writes it again.
             earlier = self._get_pending_senders(peer)
             others = [sender for sender in earlier if sender.rank != self._rank]
             senders = [_PendingSender(self._rank, number), *others]
             self._write(f"stream/{peer}", senders[:_MAX_PENDING_SENDERS])
 
     def _add_stream_wait(self, status: Status) -> Status:
-        """Mark the status as waiting if this rank has posted a payload that its peer holds back."""
+        """Mark the status as waiting if we posted our side of a payload but the peer hasn't."""
         for peer, number in self._get_pending_senders(self._rank):
             last_posted = self._progress.last_matched.get(peer, 0)
             if last_posted >= number:
@@ -297,7 +299,7 @@ class Watchdog:
     # ---- ranks that have exited ------------------------------------------------------------------
 
     def _find_waiter_after_exit(self, status: Status) -> Cause | None:
-        """Return the cause if a rank waits for this one, which exited or closed that Exchange."""
+        """Return a cause if a rank is waiting for us after we exited or closed that Exchange."""
         if not (status.exit_reason or status.has_closed):
             return None
         blocked = self._blocked_rank("left")
@@ -307,19 +309,19 @@ class Watchdog:
         if status.exit_reason:
             return self._peer_lost(rank, waiter, status.exit_reason)
 
-        # Two ranks recognize the same Exchange by the sequence number of its last use between them.
+        # Two ranks identify an Exchange by the last sequence number it used between them.
         closed = list(self._progress.closed)
         last_numbers = [numbers.get(rank) for numbers in closed]
         if waiter.previous not in last_numbers:
             return None
-        # A payload and the backward pass may still follow after close().
+        # Payloads and backward exchanges can still be sent after close().
         if waiter.payload or waiter.description.is_backward:
             return None
         reason = ExitReason("closed that Exchange", self._progress.count)
         return self._peer_lost(rank, waiter, reason)
 
     def _check_peer(self, wait: Wait) -> None:
-        """If the peer has exited or closed an Exchange, ask it whether this wait can still end."""
+        """If the peer exited or closed an Exchange, ask it whether this wait can still finish."""
         if wait.peer is None:
             return
         status = self._get_status(wait.peer)
@@ -334,7 +336,7 @@ class Watchdog:
     # ---- cycles ----------------------------------------------------------------------------------
 
     def _confirm_cycle(self, status: Status) -> Status:
-        """Return the status, with ``blocks`` set if this rank blocks the rank that has asked."""
+        """Return the status, with ``blocks`` set if we block a rank that wants confirmation."""
         blocked = self._blocked_rank("cycle")
         if blocked is None:
             return status
@@ -342,17 +344,18 @@ class Watchdog:
         return status._replace(blocks=edge)
 
     def _find_cycle(self, status: Status) -> Cause | None:
-        """Return the cause if this rank is in a cycle of waits that all its ranks have confirmed.
+        """Return a cause if this rank is in a cycle of waits that every rank in it has confirmed.
 
-        A status may be out of date, so a cycle of statuses alone proves nothing. But each
-        confirmation says that a wait cannot end before the next wait in the cycle ends. With all
-        confirmations, no wait can be the first to end. The wait of a stream need not block its
-        host, but the cycle still proves that the calls are out of order.
+        Statuses may be out of date, so a cycle in the statuses doesn't prove anything by itself. A
+        confirmation, however, guarantees that one wait can't finish before the next wait in the
+        cycle does. Once all of them are confirmed, no wait can finish first, so the ranks are
+        deadlocked. A waiting stream doesn't necessarily block its host, but the cycle still proves
+        that the calls are out of order.
         """
         cycle = [PublishedStatus(self._rank, status)]
         for member in self._follow(status):
-            # It is enough if one rank finds the cycle, so leave that to the rank with the smallest
-            # digest. Digests are in a random order, so most ranks stop after a few statuses.
+            # Only one rank needs to find the cycle, so leave it to the one with the smallest
+            # digest. Digests are effectively random, so most ranks stop after a few statuses.
             if digest(member.rank) < digest(self._rank):
                 return None
             cycle.append(member)
@@ -371,7 +374,7 @@ class Watchdog:
         return Cause("ExchangeMismatch", self._rank, _describe_cycle(cycle))
 
     def _follow(self, status: Status) -> Iterator[PublishedStatus]:
-        """Yield the rank that ``status`` waits for, then the peer of that rank, and so on."""
+        """Follow the chain of waits from ``status``, yielding each rank with its status."""
         visited = {self._rank}
         while len(visited) < _MAX_HOPS:
             rank = status.peer
@@ -384,7 +387,7 @@ class Watchdog:
     # ---- store access ----------------------------------------------------------------------------
 
     def _publish(self, status: Status) -> None:
-        # A poll that began earlier must not erase the exit reason.
+        # Don't let a poll that started before the exit overwrite the exit reason.
         with self._publish_lock:
             status = status._replace(exit_reason=self._progress.exit_reason)
             if status != self._published:
@@ -395,11 +398,11 @@ class Watchdog:
         return self._read(Status, f"status/{rank}") or Status()
 
     def _get_pending_senders(self, rank: int) -> list[_PendingSender]:
-        """Return the ranks that hold back payloads from ``rank``, with the latest one first."""
+        """Return the ranks with unposted payloads for ``rank``, most recent first."""
         return self._read(list[_PendingSender], f"stream/{rank}") or []
 
     def _set_cause(self, cause: Cause) -> Cause:
-        """Publish a cause unless there is one already, and return the first one."""
+        """Publish a cause unless one is already set, and return whichever came first."""
         with self.health.track_requests():
             published = write_record_if_unset(self._store, "cause", cause)
         first = self._parse(Cause, "cause", published)
@@ -420,9 +423,10 @@ class Watchdog:
         return self._parse(kind, key, data)
 
     def _parse(self, kind: type[T], key: str, data: bytes) -> T | None:
-        """Return a record, or ``None`` after a warning if it is malformed.
+        """Parse a record. If it's malformed, log a warning and return ``None``.
 
-        These records only explain stalls, so a bad record must not fail a job that may be healthy.
+        These records are only used to diagnose stalls, so a bad one shouldn't bring down a job that
+        may be healthy.
         """
         what = self._name(key)
         try:
@@ -442,7 +446,7 @@ class Watchdog:
 
 
 def _pairs_around(cycle: list[T]) -> list[tuple[T, T]]:
-    """Pair each item with the next, as in ``[(a, b), (b, c), (c, a)]`` for ``[a, b, c]``."""
+    """Pair each item with the next, e.g. ``[a, b, c]`` gives ``[(a, b), (b, c), (c, a)]``."""
     successors = [*cycle[1:], cycle[0]]
     return list(zip(cycle, successors, strict=True))
 
@@ -464,7 +468,7 @@ def _describe_cycle(cycle: list[PublishedStatus]) -> str:
 
 
 def _diagnose_cycle(cycle: list[PublishedStatus]) -> Diagnosis | None:
-    """Return the most telling difference between the calls of a rank and of its peer."""
+    """Return the most informative difference between any rank's call and its peer's call."""
     sides = [RankCall(rank, status.description, status.position) for rank, status in cycle]
     in_same_step = []
     in_different_steps = []
@@ -473,7 +477,7 @@ def _diagnose_cycle(cycle: list[PublishedStatus]) -> Diagnosis | None:
             in_same_step.append((waiter, peer))
         else:
             in_different_steps.append((waiter, peer))
-    # Distant ranks may legitimately be a step apart, so a difference within a step says more.
+    # Distant ranks can legitimately be a step apart, so prefer differences within the same step.
     for waiter, peer in in_same_step + in_different_steps:
         diagnosis = diagnose(waiter, peer)
         if diagnosis is not None:

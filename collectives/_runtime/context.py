@@ -22,13 +22,13 @@ class Context:
     Args:
         rank: The rank within ``group``, which is also the rank in the topology.
         size: The number of ranks in ``group``.
-        local_rank: The rank among the processes of this node.
+        local_rank: The rank among the processes on this node.
         node_rank: The index of this node.
-        device: The device of the exchanged tensors.
-        group: The process group, such as ``torch.distributed.group.WORLD``. Unlike in torch, None
-            means a single process, and not the default group.
-        source: The name of the framework for error messages, such as "Trainer" or "script".
-        alone: Whether ``group=None`` is on purpose, even if the job has several processes.
+        device: The device that exchanged tensors are on.
+        group: The process group, such as ``torch.distributed.group.WORLD``. Unlike in PyTorch, None
+            means single-process mode rather than the default group.
+        source: The framework's name, for error messages, e.g. "Trainer" or "script".
+        alone: Whether ``group=None`` is intentional, even if the job has multiple processes.
     """
 
     rank: int
@@ -45,7 +45,7 @@ class Context:
         return self
 
     def __reduce__(self) -> NoReturn:
-        """Raise, because the values would be wrong in another process."""
+        """Raise an error, since these values would be wrong in another process."""
         raise ContextError(
             f"cannot pickle a Context {at_rank(self)}. Pickle the adapter instead, and call"
             " adapter.context() after loading it"

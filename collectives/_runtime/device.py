@@ -16,7 +16,7 @@ def accelerator_kind() -> str | None:
 
 
 def with_index(device: torch.device) -> torch.device:
-    """Normalize ``device`` like ``Tensor.device``, where only accelerators have an index."""
+    """Normalize ``device`` to match ``Tensor.device``, where only accelerators have an index."""
     if has_index(device):
         return device
     if device.type == "cuda" and not torch.cuda.is_initialized():
@@ -32,15 +32,16 @@ def has_index(device: torch.device) -> bool:
 def pick_device(local_rank: int | None, requested: torch.device | None = None) -> torch.device:
     """Return the device that a process should use in a new process group.
 
-    If only one device is visible, it is used regardless of the local rank, because
-    ``srun --gpus-per-task=1`` and ``CUDA_VISIBLE_DEVICES`` give each process its own device 0.
+    If only one device is visible, we use it regardless of the local rank. With
+    ``srun --gpus-per-task=1`` or ``CUDA_VISIBLE_DEVICES``, each process sees its own device as
+    device 0.
 
     Args:
-        local_rank: The rank of this process on its node, if known.
-        requested: The user's choice. If it has no index, it only selects the device type.
+        local_rank: This process's rank on its node, if known.
+        requested: The device the user asked for. Without an index, it only selects the device type.
 
     Raises:
-        ContextError: If several devices are visible and none corresponds to the local rank.
+        ContextError: If multiple devices are visible and none corresponds to the local rank.
     """
     if requested is None:
         kind = accelerator_kind()

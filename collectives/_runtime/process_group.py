@@ -1,7 +1,7 @@
-"""Selects the process group of an adapter and validates it against ``torch.distributed``.
+"""Selects an adapter's process group and validates it against ``torch.distributed``.
 
-An Exchange passes the context of any adapter to :func:`check_context`, which rejects setups that
-would be silently wrong, such as launched processes that each run as an independent job.
+An Exchange passes every adapter's context to :func:`check_context`. This rejects setups that would
+silently give wrong results, e.g. when each launched process runs as an independent job.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ GroupOrFunction = Union["ProcessGroup", Callable[[], "ProcessGroup | None"]]
 
 
 class _Process:
-    """What torch forgets when its process group is destroyed."""
+    """Process-wide state that we still need after the process group is destroyed."""
 
     has_had_group = False
 
@@ -99,11 +99,13 @@ class GroupChoice:
             ContextError: If the function returns no group, or ``mesh_axis`` is missing or unknown.
         """
         if default_group() is None:
-            return None  # Without the default group, there is no other.
+            return None  # No other group can exist without the default group.
         if self.group is None:
             return _mesh_group(strategy, self.mesh_axis)
         if callable(self.group):
-            check_not_in_dataloader_worker()  # The function may create a group, with all ranks.
+            # Check before calling the user's function, which may create a group (a collective
+            # call).
+            check_not_in_dataloader_worker()
         group = self.group() if callable(self.group) else self.group
         if not _is_group(group):
             raise ContextError(
@@ -121,10 +123,10 @@ def _raise_group_not_pickled() -> None:
 
 
 def group_of_device_mesh(mesh: DeviceMesh) -> ProcessGroup:
-    """Return an existing process group that has the ranks of ``mesh`` in row-major order.
+    """Return an existing process group that contains ``mesh``'s ranks in row-major order.
 
     Raises:
-        ContextError: If this rank is not in the mesh, or there is no such group.
+        ContextError: If this rank isn't in the mesh, or no group matches.
     """
     ranks = mesh.mesh.flatten().tolist()
     if dist.get_rank() not in ranks:
@@ -156,17 +158,18 @@ def find_context(
     device: torch.device | None = None,
     rank_and_size: tuple[int, int] | None = None,
 ) -> Context:
-    """Return the context of this process according to ``torch.distributed`` and the launcher.
+    """Build this process's context from ``torch.distributed`` and the launcher.
 
-    Without a launcher or a process group, it is that of a single process. Nothing is communicated.
+    If there's no launcher or process group, you get a single-process context. This function doesn't
+    communicate with other ranks.
 
     Args:
-        choice: The process group that the user has asked for.
-        source: The name of the framework in error messages, such as ``"Trainer"``.
-        hint: What error messages advise, as a sentence without its period.
-        device: The device of the exchanged tensors. Defaults to that of the process group.
-        rank_and_size: The global rank and the world size according to the framework, if it knows
-            them. They are compared with those of the default process group.
+        choice: The process group that the user asked for.
+        source: The framework's name, for error messages, e.g. ``"Trainer"``.
+        hint: The fix to suggest in error messages, as a sentence with no trailing period.
+        device: The device that exchanged tensors are on. Defaults to the process group's device.
+        rank_and_size: The global rank and world size reported by the framework, if available.
+            They're checked against the default process group.
 
     Raises:
         ContextError: If the framework, the launcher and ``torch.distributed`` are inconsistent, or
@@ -183,7 +186,7 @@ def find_context(
         size=size,
         local_rank=local_rank,
         node_rank=node_rank,
-        device=torch.device("cpu"),  # The real device depends on the group, which is found next.
+        device=torch.device("cpu"),  # A placeholder until we've found the group, below.
         group=None,
         source=source,
     )
@@ -195,21 +198,21 @@ def find_context(
 def complete_context(
     reported: Context, choice: GroupChoice, *, hint: str, strategy: object = None
 ) -> Context:
-    """Check what a framework reports about this process, and add the process group.
+    """Validate what a framework reports about this process, and fill in the process group.
 
     Args:
         reported: The global rank, world size, local rank, node rank and device according to the
             framework, with ``group=None``.
-        choice: The process group that the user has asked for.
-        hint: What error messages advise, as a sentence without its period.
-        strategy: The object whose ``device_mesh`` attribute, if it has one, is the ``DeviceMesh``
-            that the ``mesh_axis`` of ``choice`` refers to.
+        choice: The process group that the user asked for.
+        hint: The fix to suggest in error messages, as a sentence with no trailing period.
+        strategy: An object whose optional ``device_mesh`` attribute is the ``DeviceMesh`` that
+            ``choice.mesh_axis`` refers to.
 
     Returns:
-        A context with the chosen group, and with the rank and the size within that group.
+        A context with the chosen group. Its rank and size are relative to that group.
 
     Raises:
-        ContextError: As in :func:`find_context`.
+        ContextError: In the same cases as :func:`find_context`.
     """
     reported = replace(reported, device=with_index(reported.device))
     return _attach_group(reported, choice, hint=hint, strategy=strategy)
@@ -260,7 +263,7 @@ def _attach_group(
             if this process cannot use the chosen group.
     """
     if multiprocessing.get_start_method(allow_none=True) != "fork":
-        check_not_in_dataloader_worker()  # Only a forked worker knows the ranks of its parent.
+        check_not_in_dataloader_worker()  # Only forked workers inherit their parent's ranks.
     if choice.alone:
         context = replace(reported, alone=True)
     elif (group := choice.find(strategy)) is None:
@@ -309,13 +312,13 @@ def check_not_in_dataloader_worker() -> None:
 
 
 def _check_single_process(reported: Context, hint: str) -> None:
-    """Raise if a process without a process group is part of a multi-process job."""
+    """Raise an error if this process is part of a multi-process job but has no process group."""
     if reported.size > 1:
         raise ContextError(
             f"no process group: the {reported.source} runs {reported.size} processes, but"
             f" torch.distributed is not initialized {at_rank(reported)}. {hint}"
         )
-    if _Process.has_had_group:  # The launcher's job has ended, and this process goes on by itself.
+    if _Process.has_had_group:  # The distributed job is over, and we're continuing on our own.
         return
     launch = find_launch(os.environ)
     reason = describe_missing_torchrun(os.environ)
@@ -332,7 +335,7 @@ def _check_single_process(reported: Context, hint: str) -> None:
 
 
 def _check_matches_group(group: ProcessGroup, reported: Context, hint: str) -> None:
-    """Raise unless the framework reports the rank and the size of ``group``."""
+    """Raise an error unless the framework's rank and size match ``group``'s."""
     rank = group.rank()
     size = group.size()
     if reported.rank != rank or reported.size != size:
@@ -345,7 +348,7 @@ def _check_matches_group(group: ProcessGroup, reported: Context, hint: str) -> N
 
 
 def _check_member(group: ProcessGroup, reported: Context) -> None:
-    """Raise unless ``group`` still exists and contains this process."""
+    """Raise an error unless ``group`` still exists and contains this process."""
     if not isinstance(group, dist.ProcessGroup):  # new_group() returns a sentinel to non-members.
         raise rank_error(
             reported,
@@ -367,7 +370,7 @@ def _check_member(group: ProcessGroup, reported: Context) -> None:
 
 
 def _global_rank() -> RankAndSize:
-    """Return the place of this process in the default process group."""
+    """Return this process's rank and the world size in the default process group."""
     return RankAndSize(rank=dist.get_rank(), size=dist.get_world_size())
 
 
@@ -378,8 +381,8 @@ def _is_group(candidate: object) -> bool:
 
 
 def _is_only_data_parallel(strategy: Any) -> bool:
-    """Return whether a strategy without a device mesh gives every rank a batch of its own."""
-    # The options of FSDP and of DeepSpeed can add tensor parallelism that Lightning does not see.
+    """Return whether a strategy that has no device mesh gives each rank a different batch."""
+    # FSDP and DeepSpeed have options that add tensor parallelism without Lightning knowing.
     if not is_instance(strategy, "DDPStrategy") or is_instance(strategy, "DeepSpeedStrategy"):
         return False
     sampling = strategy.distributed_sampler_kwargs or {}  # A subclass may have fewer replicas.
@@ -387,7 +390,7 @@ def _is_only_data_parallel(strategy: Any) -> bool:
 
 
 def _mesh_group(strategy: object, axis: str | None) -> ProcessGroup | None:
-    """Return the group of one dimension of the strategy's mesh, or None for the default group."""
+    """Return the group for one dimension of the strategy's mesh, or None for the default group."""
     kind = "no Trainer or Fabric" if strategy is None else type(strategy).__name__
     mesh = cast("DeviceMesh | None", getattr(strategy, "device_mesh", None))
     if mesh is None:
@@ -405,7 +408,7 @@ def _mesh_group(strategy: object, axis: str | None) -> ProcessGroup | None:
             f"mesh_axis={axis!r}: expected one of {names}, the dimensions of {kind}'s device mesh"
         )
 
-    # The default group is right only if every rank has a batch of its own.
+    # The default group is only correct if each rank has a different batch.
     sizes = dict(zip(names, mesh.shape, strict=False))
     has_tensor_parallelism = sizes.get("tensor_parallel", 1) != 1
     split_dimensions = sum(size > 1 for size in mesh.shape)

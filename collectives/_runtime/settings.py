@@ -12,7 +12,7 @@ MAX_TIMEOUT = 1e8  # In seconds.
 
 
 def stall_seconds() -> float:
-    """Return the seconds after which a wait counts as a stall (``COLLECTIVES_STALL``)."""
+    """Return how many seconds a wait must last to count as a stall (``COLLECTIVES_STALL``)."""
     text = os.environ.get("COLLECTIVES_STALL") or "1"
     try:
         seconds = float(text)
@@ -26,14 +26,15 @@ def stall_seconds() -> float:
 def probe_delay_seconds() -> float:
     """Return how many seconds a rank waits before sending any kind of probe to its peer.
 
-    A peer that has ended with ``os._exit`` leaves its last message to its kernel, which drops the
-    rest of it as soon as anything arrives on the closed socket.
+    Probing too early can lose data. If a peer exits with ``os._exit``, its kernel may still be
+    sending its last message, and will discard the rest as soon as anything arrives on the closed
+    socket.
     """
     return 5 * stall_seconds()
 
 
 def intra_node_enabled() -> bool:
-    """Return whether ranks on one node may bypass gloo (``COLLECTIVES_SAME_HOST``)."""
+    """Return whether ranks on the same node may bypass gloo (``COLLECTIVES_SAME_HOST``)."""
     return _read_on_off("COLLECTIVES_SAME_HOST", default="on")
 
 
@@ -57,7 +58,7 @@ def _invalid_setting(name: str, expected: str) -> ArgumentError:
 
 
 def check_timeout(timeout: object) -> float:
-    """Validate a timeout, which is a ``timedelta`` or a number of seconds. Return the seconds."""
+    """Validate a timeout (a ``timedelta`` or a number of seconds) and convert it to seconds."""
     seconds = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
     if isinstance(seconds, int | float) and seconds is not True and 0 < seconds <= MAX_TIMEOUT:
         return float(seconds)

@@ -1,4 +1,4 @@
-"""Runs blocking calls that can't be interrupted on daemon threads, with a timeout."""
+"""Adds timeouts to uninterruptible blocking calls by running them on daemon threads."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ T = TypeVar("T")
 
 _CHECK_INTERVAL = 0.05  # In seconds.
 _THREAD_NAME = "collectives-call"
-_CLEANUP_BUFFER_BYTES = 64  # This holds a struct _pthread_cleanup_buffer.
+_CLEANUP_BUFFER_BYTES = 64  # Large enough for a struct _pthread_cleanup_buffer.
 
 
 class CallTimeoutError(Exception):
@@ -24,16 +24,16 @@ class CallTimeoutError(Exception):
 
 
 def reply_timeout(round_trip: float) -> float:
-    """Return the seconds after which a reply that takes no work is overdue.
+    """Return how many seconds to wait for a trivial reply before considering it overdue.
 
-    A busy machine may leave the replying thread without a core for a moment, and a request may
-    have to wait for the one before it.
+    This allows for a busy machine briefly starving the replying thread of CPU time, and for the
+    request being queued behind an earlier one.
     """
     return 1.0 + 2 * round_trip
 
 
 def start_daemon(function: Callable[[], object], name: str) -> threading.Thread:
-    """Call ``function`` on a thread that neither delays the exit of the process nor crashes it."""
+    """Run ``function`` on a thread that won't delay or crash the process at exit."""
 
     def run() -> None:
         with _parked_at_exit():
@@ -46,12 +46,12 @@ def start_daemon(function: Callable[[], object], name: str) -> threading.Thread:
 
 @contextmanager
 def _parked_at_exit() -> Iterator[None]:
-    """Put this thread to sleep if it returns from C++ while the interpreter shuts down.
+    """Put this thread to sleep if it returns from C++ while the interpreter is shutting down.
 
-    Python would end it with ``pthread_exit``. On Linux, that unwinds the stack through torch's
-    bindings, which aborts the process (python/cpython#87135). Python 3.14 lets such a thread sleep
-    instead, and a cleanup handler does the same here: its buffer is not on the thread's stack, so
-    it runs before the first frame is unwound.
+    Python would normally terminate the thread with ``pthread_exit``. On Linux, that unwinds the
+    stack through PyTorch's bindings, which aborts the process (python/cpython#87135). Python 3.14
+    puts these threads to sleep instead, and we get the same effect with a cleanup handler. Because
+    the handler's buffer isn't on the thread's stack, it runs before any frame is unwound.
     """
     libc = ctypes.CDLL(None) if sys.platform == "linux" else None
     if libc is None or not hasattr(libc, "_pthread_cleanup_push"):  # private libc API
@@ -70,13 +70,13 @@ def call_with_timeout(
 ) -> T:
     """Call ``function`` on a daemon thread and return its result.
 
-    Store and connection calls in torch can block indefinitely and ignore Ctrl-C. Running them on
+    PyTorch's store and connection calls can block indefinitely and ignore Ctrl-C. Running them on
     another thread keeps the caller responsive.
 
     Args:
         function: The function to call.
-        seconds: The timeout.
-        check: Called every 50 ms while waiting. It may raise to end the wait.
+        seconds: The timeout, in seconds.
+        check: Called every 50 ms while waiting. It can raise an exception to abort the wait.
 
     Raises:
         CallTimeoutError: The function did not return in time.

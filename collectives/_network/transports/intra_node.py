@@ -1,20 +1,20 @@
 """Bypasses gloo with Unix sockets between ranks on the same Linux node.
 
-Each pair of ranks shares a Unix socket, which buffers their envelopes. For a payload, only the
-address is sent; the receiver copies the data with ``process_vm_readv`` and acknowledges it. Where
-the kernel forbids that call (Yama, seccomp), payloads use gloo. There is no progress thread, so
-payloads also use gloo, which has such a thread, if the exchange is asynchronous on either rank.
+Each pair of ranks shares a Unix socket, which buffers their envelopes. For a payload, we only send
+its address. The receiver copies the data with ``process_vm_readv`` and then acknowledges it. If the
+kernel forbids that call (Yama, seccomp), payloads go over gloo. They also go over gloo if the
+exchange is asynchronous on either rank, because gloo has a progress thread and we don't.
 
-A socket carries *frames*, whose first byte says what they are::
+Each socket carries *frames*. A frame's first byte identifies its kind::
 
-    E  an envelope, or its last part
-    S  the same, from the start of an asynchronous exchange
-    F  a fragment, which is an earlier part of a long envelope
-    P  the offer of a payload: its address and its size
-    A  the acknowledgment that the oldest offer has been copied
+    E  an envelope, or the last piece of a long one
+    S  the same, but for the start of an asynchronous exchange
+    F  a fragment, i.e. an earlier piece of a long envelope
+    P  a payload offer, containing the payload's address and size
+    A  an acknowledgment that the oldest offered payload has been copied
 
-Other users can write to the store and connect to these sockets. A process ID to read from
-therefore comes only from the kernel, and an address only from the socket of that process.
+Other users can write to the store and connect to these sockets. So we only read memory using a
+process ID that the kernel reported, and an address that came from that process's socket.
 """
 
 from __future__ import annotations
@@ -64,18 +64,18 @@ _ENVELOPE = b"E"
 _ASYNC_ENVELOPE = b"S"
 _PAYLOAD = b"P"
 _ACKNOWLEDGMENT = b"A"
-# For a larger frame, Linux needs contiguous memory, which a long-running node may not have.
+# Larger frames need contiguous kernel memory, which may be scarce on a long-running node.
 _MAX_FRAME_BYTES = 66 << 10
 _MAX_FRAGMENTS = (MAX_HEADER_BYTES + MAX_EAGER_BYTES) // _MAX_FRAME_BYTES
-# A peer waits for the answer to each envelope, so it is at most one envelope ahead.
+# A peer waits for a response to each envelope, so it can only get one envelope ahead of us.
 _MAX_UNREAD_ENVELOPES = 2
 _MAX_UNREAD_OFFERS = 1 << 20
 _LOCATION = struct.Struct("<QQ")  # The address and size of a payload in the sender's memory.
-_CREDENTIALS = struct.Struct("iII")  # The IDs of a process, of its user and of its group.
-_GREETING = struct.Struct("<QQ32s")  # The sender's rank, the address of its token, and that token.
+_CREDENTIALS = struct.Struct("iII")  # Process ID, user ID and group ID.
+_GREETING = struct.Struct("<QQ32s")  # The sender's rank, its token's address, and the token itself.
 _TOKEN = re.compile("[0-9a-f]{32}")
 _SEND_BUFFER_BYTES = 1 << 20
-# The number of socket reads before falling back to poll(), which costs more than a short spin.
+# How many times to try reading before falling back to poll(), which costs more than a short spin.
 _SPIN_COUNT = 20
 _MAX_POLL_MILLISECONDS = 1e6  # poll() takes a C int.
 
@@ -92,9 +92,9 @@ if sys.platform == "linux":
     _process_vm_readv.argtypes = [
         ctypes.c_int,  # The process ID.
         ctypes.POINTER(_IoVec),  # The local ranges.
-        ctypes.c_ulong,  # Their number.
+        ctypes.c_ulong,  # Number of local ranges.
         ctypes.POINTER(_IoVec),  # The remote ranges.
-        ctypes.c_ulong,  # Their number.
+        ctypes.c_ulong,  # Number of remote ranges.
         ctypes.c_ulong,  # Flags, which must be 0.
     ]
 
@@ -118,7 +118,7 @@ def _read_remote(pid: int, remote: int, local: int, size: int) -> None:
 
 
 class _SocketWork:
-    """The :class:`~collectives._protocol.transport.Work` of one message."""
+    """A :class:`~collectives._protocol.transport.Work` for a single message."""
 
     __slots__ = ("connection", "done", "peer", "tensor", "transport")
 
@@ -137,10 +137,10 @@ class _SocketWork:
 
 
 class _PeerSocket:
-    """A non-blocking socket to one peer, with its pending operations, all matched by order.
+    """A non-blocking socket to one peer, plus its pending operations, which are matched in order.
 
     Args:
-        rank: The rank of this process.
+        rank: This process's rank.
         peer: The rank at the other end.
         pid: The peer's process ID, according to the kernel.
         sock: The socket.
@@ -156,14 +156,14 @@ class _PeerSocket:
         self.expects_envelope = False
         self.envelopes: deque[tuple[bytes, bool]] = deque()  # Pairs of (envelope, is_async).
         self.is_async = False  # Whether the current exchange is asynchronous on either end.
-        # Outgoing frames that did not fit in the socket buffer, and the works that they complete.
+        # Outgoing frames that didn't fit in the socket buffer, each with the work it completes.
         self.backlog: deque[tuple[Frame, _SocketWork | None]] = deque()
-        # The buffer holds a frame's kind, its content, and one spare byte. The kernel silently cuts
-        # off a frame that is too long, and the spare byte reveals that.
+        # Room for a frame's kind, its content and one spare byte. The kernel silently truncates
+        # frames that are too long, and the spare byte lets us detect that.
         self._buffer = memoryview(bytearray(1 + _MAX_FRAME_BYTES + 1))
-        self._fragments: list[bytes] = []  # The beginning of an envelope that needs several frames.
-        self._receives: deque[_SocketWork] = deque()  # Receives that wait for an offer.
-        self._offers: deque[tuple[int, int]] = deque()  # Offers that wait for a receive.
+        self._fragments: list[bytes] = []  # Pieces of a multi-frame envelope received so far.
+        self._receives: deque[_SocketWork] = deque()  # Receives waiting for an offer.
+        self._offers: deque[tuple[int, int]] = deque()  # Offers waiting for a receive.
         self._unacknowledged: deque[_SocketWork] = deque()  # Sends that have been offered.
 
     @property
@@ -183,7 +183,7 @@ class _PeerSocket:
         self.write((_PAYLOAD, location))
 
     def receive(self, work: _SocketWork) -> None:
-        """Post a receive, which completes immediately if the peer has made its offer."""
+        """Post a receive. It completes immediately if the peer has already offered the payload."""
         self._receives.append(work)
         self._deliver()
 
@@ -191,15 +191,15 @@ class _PeerSocket:
         """Process one incoming frame, if any, and return whether another may follow.
 
         Raises:
-            MalformedRecord: The frame is invalid, or the protocol does not allow it now.
+            MalformedRecord: The frame is invalid, or isn't allowed at this point in the protocol.
         """
         try:
             length = self.socket.recv_into(self._buffer)
         except BlockingIOError:
             return False
         except ConnectionResetError:
-            # The peer exited with unread data. Linux reports that once, before the peer's last
-            # frames. gVisor reports it after those frames, in every read.
+            # The peer exited with unread data. Linux reports this once, before delivering the
+            # peer's last frames. gVisor reports it after those frames, on every read.
             if not self._was_reset:
                 self._was_reset = True
                 return True
@@ -237,10 +237,10 @@ class _PeerSocket:
         return True
 
     def write(self, frame: Frame, work: _SocketWork | None = None) -> None:
-        """Send a frame now or, if the socket is full, later. Sending it completes ``work``."""
+        """Send a frame, or queue it if the socket is full. ``work`` completes once it's sent."""
         if not self.backlog and self._try_write(frame, work):
             return
-        copy = (b"".join(frame),)  # The caller may reuse the memory of its frame.
+        copy = (b"".join(frame),)  # Copy it, since the caller may reuse the frame's memory.
         self.backlog.append((copy, work))
 
     def progress(self) -> None:
@@ -254,7 +254,7 @@ class _PeerSocket:
             pass
 
     def _deliver(self) -> None:
-        """Copy the next payload, if it has been both offered and asked for."""
+        """Copy the next payload, if we have both an offer and a posted receive for it."""
         if not (self._receives and self._offers):
             return
         work = self._receives.popleft()
@@ -266,25 +266,25 @@ class _PeerSocket:
         try:
             _read_remote(self.pid, address, tensor.data_ptr(), size)
         except OSError as error:
-            # The sender has exited (ESRCH), or has freed its tensor (EFAULT).
+            # The sender either exited (ESRCH) or freed its tensor (EFAULT).
             is_sender_gone = error.errno in (errno.ESRCH, errno.EFAULT)
             if not is_sender_gone:
                 raise
             self.closed = True
             return
-        # The receive completes only once the acknowledgment, which the sender needs, is written.
-        # The write fails if the sender has exited. So data that was read from a new process with
-        # the sender's process ID is never delivered.
+        # The receive doesn't complete until we've written the acknowledgment that the sender is
+        # waiting for. That write fails if the sender has exited, so we never deliver data that was
+        # read from a new process that reused the sender's process ID.
         self.write((_ACKNOWLEDGMENT,), work)
 
     def _malformed(self, kind: bytes | memoryview, problem: str) -> MalformedRecord:
-        """Close the connection, and return the error. It omits the frame's tensor values."""
+        """Close the connection and return the error to raise, leaving out any tensor values."""
         self.closed = True
         what = f"a frame on the Unix socket from rank {self.peer} to rank {self._rank}"
         return malformed(what, bytes(kind), problem)
 
     def _try_write(self, frame: Frame, work: _SocketWork | None) -> bool:
-        """Return whether the socket has taken the frame, which then completes ``work``."""
+        """Try to write a frame, and return whether it was sent. If so, ``work`` is completed."""
         try:
             self.socket.sendmsg(frame, (), socket.MSG_NOSIGNAL)
         except BlockingIOError:
@@ -298,7 +298,7 @@ class _PeerSocket:
 
 
 class IntraNodeTransport:
-    """The connections to the other ranks of one group on this node. Not thread-safe.
+    """Manages the connections to a group's other ranks on this node. Not thread-safe.
 
     Args:
         connections: The connections, keyed by group rank.
@@ -308,7 +308,8 @@ class IntraNodeTransport:
     def __init__(self, connections: dict[int, _PeerSocket], *, remote_reads: bool) -> None:
         self.connections = connections
         self._remote_reads = remote_reads
-        # The finalizer must not hold the connections, whose pending works refer to this object.
+        # Don't let the finalizer reference the connections. Their pending works point back to this
+        # object and would keep it alive.
         sockets = _sockets(connections)
         finalizer = weakref.finalize(self, _close, sockets)
         finalizer.atexit = False
@@ -320,7 +321,7 @@ class IntraNodeTransport:
         return any(connection.backlog for connection in self.connections.values())
 
     def can_read(self, peer: int) -> bool:
-        """Return whether the payloads of a blocking exchange with ``peer`` bypass gloo."""
+        """Return whether payloads bypass gloo in a blocking exchange with ``peer``."""
         return self._remote_reads and peer in self.connections
 
     def send_envelope(self, peer: int, segments: Frame, *, is_async: bool = False) -> None:
@@ -400,7 +401,7 @@ class IntraNodeTransport:
             active[descriptor].progress()
 
     def abort(self) -> None:
-        """Fail the pending waits on both ends. This may be called from any thread."""
+        """Interrupt pending waits on both ends. Safe to call from any thread."""
         for connection in self.connections.values():
             with suppress(OSError):
                 connection.socket.shutdown(socket.SHUT_RDWR)
@@ -460,7 +461,7 @@ def connect(
         store: An empty store shared by these ranks.
         rank: The group rank of this process.
         ranks: All group ranks with the same :func:`node_identity`, including this one.
-        timeout: The timeout of each step in seconds.
+        timeout: The timeout for each step, in seconds.
 
     Returns:
         The connections, or ``None`` on all ranks if any of them failed to open a socket or to
@@ -468,7 +469,7 @@ def connect(
 
     Raises:
         RuntimeError: A rank timed out, or the store is unreachable.
-        MalformedRecord: The store has a value that no rank writes.
+        MalformedRecord: The store contains a value that no rank would write.
     """
     connector = _Connector(store, rank, sorted(ranks), timeout)
     with ExitStack() as listener, ExitStack() as on_failure:
@@ -486,11 +487,11 @@ def connect(
 
 
 class _ProcessClaim(NamedTuple):
-    """What a rank publishes about itself. Anyone could have written it, so it is only a claim.
+    """The identity that a rank publishes. It's only a claim, since anyone could have written it.
 
     Args:
-        token: A random name for its listening socket.
-        pid: The rank's process ID, which is only ever compared with the ID that the kernel reports.
+        token: A random name for the rank's listening socket.
+        pid: The rank's process ID. We only ever compare it with the one the kernel reports.
     """
 
     token: str
@@ -498,16 +499,17 @@ class _ProcessClaim(NamedTuple):
 
 
 class _Connector:
-    """One rank's side of the connection setup. All ranks end a step before any begins the next.
+    """One rank's side of connection setup. All ranks finish each step before any starts the next.
 
-    1. ``listen`` opens a socket, whose endpoint the rank publishes.
-    2. ``connect`` connects to each lower rank, and greets it.
-    3. ``accept`` accepts the higher ranks, and greets them in return.
-    4. ``probe`` tries to read the token of each peer at the address in its greeting.
+    1. ``listen`` opens a socket, and the rank publishes its endpoint.
+    2. ``connect`` connects to each lower rank and sends it a greeting.
+    3. ``accept`` accepts connections from the higher ranks and greets them back.
+    4. ``probe`` tries to read each peer's token from the address in its greeting.
 
-    The other end of a socket counts as a rank if the kernel reports this user and the process ID
-    in that rank's endpoint, and if its greeting has that rank's number and token. Nothing is sent
-    to a process before the first of these checks, and no memory is read before both.
+    We authenticate the other end of a socket with two checks. First, the kernel must report our own
+    user ID and the process ID that the rank published. Second, the greeting must contain that
+    rank's number and token. We don't send anything to a process until it passes the first check,
+    and don't read its memory until it passes both.
     """
 
     def __init__(self, store: Store, rank: int, ranks: list[int], timeout: float) -> None:
@@ -516,7 +518,7 @@ class _Connector:
         self._ranks = ranks
         self._timeout = timeout
         self._token = secrets.token_hex(16)
-        # Peers try to read this copy of the token, to learn whether the kernel allows that.
+        # Peers try to read this copy of the token to test whether the kernel allows remote reads.
         self._token_buffer = ctypes.create_string_buffer(self._token.encode())
         self._endpoints: dict[int, _ProcessClaim] = {}
         self._addresses: dict[int, int] = {}  # Where each authenticated peer keeps its token.
@@ -524,7 +526,7 @@ class _Connector:
         self.connections: dict[int, _PeerSocket] = {}
 
     def all_gather(self, name: str, step: Callable[[], object], kind: type) -> dict[int, Any]:
-        """Run a step, and return its result on each rank, which has the type ``kind``.
+        """Run a step and gather its result, of type ``kind``, from every rank.
 
         Raises:
             ConnectionRefusedError: The step failed on some rank.
@@ -541,17 +543,17 @@ class _Connector:
             self._store, keys, kind | None, deadline, rank=self._rank, num_pollers=len(keys)
         )
         results = dict(zip(self._ranks, records, strict=True))
-        # This rank does not depend on the store to learn of its own failure.
+        # Check our own result directly, rather than trusting the store to report our failure.
         if result is None or None in results.values():
             raise ConnectionRefusedError
         return results
 
     def gather_endpoints(self, stack: ExitStack) -> None:
-        """Listen until ``stack`` is closed, and learn where the other ranks listen."""
+        """Listen until ``stack`` is closed, and collect the other ranks' endpoints."""
         listen = partial(self.listen, stack)
         self._endpoints = self.all_gather("listen", listen, _ProcessClaim)
         for rank, endpoint in self._endpoints.items():
-            # A name other than a token could lead to a socket of another program of this user.
+            # An arbitrary name could point us at a socket owned by another of the user's programs.
             is_valid = _TOKEN.fullmatch(endpoint.token) and endpoint.pid > 0
             if not is_valid:
                 what = describe_key(f"listen/{rank}", self._rank)
@@ -579,9 +581,9 @@ class _Connector:
         return True
 
     def accept(self) -> bool:
-        """Accept the connections of all higher ranks, which are already queued."""
+        """Accept a connection from each higher rank. They're all already queued at this point."""
         peer_count = len(self._ranks) - 1
-        # Any user can connect to an abstract socket, but the queue has only this many places.
+        # Any user can connect to an abstract socket, but the queue can't be longer than this.
         for _ in range(socket.SOMAXCONN + 1):
             if len(self.connections) == peer_count:
                 return True
@@ -594,7 +596,7 @@ class _Connector:
         raise PermissionError("other processes keep connecting")
 
     def probe(self) -> bool:
-        """Return whether the memory of all peers is readable."""
+        """Return whether we can read every peer's memory."""
         for rank, connection in self.connections.items():
             if rank < self._rank:
                 self._receive_greeting(connection.socket, connection.pid, candidates=[rank])
@@ -610,7 +612,7 @@ class _Connector:
         _close(self._sockets)
 
     def _admit(self, sock: socket.socket) -> None:
-        """Keep an accepted socket, or raise an ``OSError`` unless it leads to a higher rank."""
+        """Keep an accepted socket if it's from a higher rank. Otherwise, raise ``OSError``."""
         sock.settimeout(0)
         pid = _pid_of_same_user(sock)
         higher = [rank for rank in self._ranks if rank > self._rank]
@@ -619,10 +621,10 @@ class _Connector:
         self._add(rank, pid, sock)
 
     def _receive_greeting(self, sock: socket.socket, pid: int, candidates: list[int]) -> int:
-        """Return which of the candidates the process ``pid`` is, and record its token's address.
+        """Identify which candidate rank process ``pid`` is, and record its token's address.
 
         Raises:
-            OSError: The process is none of the candidates, or has sent nothing.
+            OSError: The process isn't one of the candidates, or it didn't send anything.
         """
         greeting = sock.recv(_GREETING.size + 1)
         if len(greeting) != _GREETING.size:
@@ -635,7 +637,7 @@ class _Connector:
         return int(rank)
 
     def _add(self, rank: int, pid: int, sock: socket.socket) -> None:
-        """Greet a peer, and keep the connection to it."""
+        """Send a greeting to a peer and store the connection."""
         # The kernel may cap the requested buffer size.
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SEND_BUFFER_BYTES)
         address = ctypes.addressof(self._token_buffer)
@@ -652,7 +654,7 @@ def _new_socket() -> socket.socket:
 
 
 def _socket_name(token: str) -> str:
-    """Return an abstract name, which begins with a null byte and has no file."""
+    """Return an abstract socket name, which starts with a null byte and isn't backed by a file."""
     return f"\0torch-collectives/{token}"
 
 

@@ -1,19 +1,20 @@
 """Tracks a rank's gloo connections, and sends the messages that aren't part of any exchange.
 
-Three kinds of messages bypass the store, which may be slow, or gone with its node:
+Three kinds of messages bypass the store, since it may be slow or may have gone down with its node:
 
 Status messages
     A rank that has waited for a while sends its peer a probe. The peer replies with its status.
 Exit messages
-    A rank that fails or exits sends the reason, once, and sends no envelope afterward. Its peer
-    confirms with its own exit message, which is empty if it has nothing to report.
+    A rank that fails or exits sends the reason once, and sends no more envelopes after that. The
+    peer confirms with its own exit message, which is empty if it has nothing to report.
 Forwarded causes
-    A rank that hears of a failure passes the cause on immediately, even though it may not have
-    failed yet itself. In a large job, that's how it reaches ranks with no link to the failed rank.
+    A rank that receives the cause of a failure forwards it immediately, even if it hasn't failed
+    yet itself. In a large job, this is how the cause reaches ranks with no link to the failed one.
 
-A connection delivers in order, so an exit message proves that everything before it has arrived. A
-failed rank therefore knows which envelopes it will ever get, and thus which payloads its peers post
-on an accelerator. The failed rank also knows when it can close a socket without losing data.
+Connections deliver messages in order, so once an exit message arrives, so has everything sent
+before it. This lets a failed rank determine exactly which envelopes it will receive, and therefore
+which payloads its peers will post on the accelerator. It also shows when the rank can close a
+socket without losing data.
 """
 
 from __future__ import annotations
@@ -34,11 +35,11 @@ _POLL_INTERVAL = 0.005  # In seconds.
 
 
 class Links:
-    """The connections of a private gloo backend. Any thread may use this.
+    """Tracks a private gloo backend's connections. Safe to use from any thread.
 
     Attributes:
-        lock: The one lock that the links and ``StatusProbe`` share. It is reentrant, because a
-            signal handler may abort the group while its thread holds it.
+        lock: A single lock shared by the links and ``StatusProbe``. It's reentrant because a signal
+            handler may abort the group while the interrupted thread is holding it.
     """
 
     def __init__(self) -> None:
@@ -49,7 +50,7 @@ class Links:
         self._exit_messages = gloo.SideChannels(gloo.EXIT_TAG, MAX_EXIT_MESSAGE_BYTES)
         self._causes = gloo.SideChannels(gloo.CAUSE_TAG, MAX_EXIT_MESSAGE_BYTES)
         self._local_exit_message: bytes | None = None
-        self._notified: set[int] = set()  # The peers that we've sent an exit message.
+        self._notified: set[int] = set()  # Peers we've already sent an exit message to.
         self._received_exit_messages: dict[int, bytes] = {}
 
     def __contains__(self, peer: int) -> bool:
@@ -57,7 +58,7 @@ class Links:
 
     @property
     def peers(self) -> list[int]:
-        """The ranks to which this one has connected."""
+        """The ranks that this rank has connected to."""
         return list(self._exit_messages.channels)
 
     def add(self, backend: gloo.Backend, peer: int) -> None:
@@ -69,20 +70,19 @@ class Links:
             self._backend = backend
             for channels in (self._status_messages, self._exit_messages, self._causes):
                 channels.add(backend, peer)
-            if (
-                self._local_exit_message is not None
-            ):  # The peer connected after we failed or exited.
+            if self._local_exit_message is not None:
+                # The peer connected after we failed or exited.
                 self._send_exit_message_once(peer, self._local_exit_message)
 
     def is_closed(self, peer: int) -> bool:
-        """Return whether the connection to ``peer`` was open and has been closed."""
+        """Return whether the connection to ``peer`` was opened and has since closed."""
         with self.lock:
             return peer in self and gloo.is_closed(self._backend, peer)
 
     def send_unless_exiting(
         self, peer: int, channel: gloo.Channel, segments: Sequence[bytes | memoryview]
     ) -> gloo.Handle | None:
-        """Send to ``peer`` on another channel, unless either end has sent its exit message."""
+        """Send to ``peer`` on ``channel``, unless either side has sent its exit message."""
         with self.lock:
             if (
                 self._is_closed
@@ -103,7 +103,7 @@ class Links:
             return True
 
     def receive_status_messages(self) -> list[tuple[int, bytes]]:
-        """Return the status probes and replies that have arrived, each with its sender."""
+        """Return the status probes and replies that have arrived, as (sender, data) pairs."""
         with self.lock:
             messages = self._status_messages.take_all()
             for peer in messages:
@@ -174,7 +174,7 @@ class Links:
             gloo.disconnect(self._backend, self.peers)
 
     def close(self) -> None:
-        """Disconnect, and let go of the backend."""
+        """Disconnect and release the backend."""
         with self.lock:
             self.disconnect()
             self._is_closed = True

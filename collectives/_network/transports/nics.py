@@ -1,4 +1,4 @@
-"""Lists the network addresses of this node, and tests those of other nodes."""
+"""Lists this node's network addresses, and tests whether other nodes' addresses are reachable."""
 
 from __future__ import annotations
 
@@ -18,27 +18,27 @@ from typing import NamedTuple
 TIMED_OUT = "no answer"
 
 _IFF_RUNNING = 0x40
-# The offset and the length of the address in a sockaddr_in and in a sockaddr_in6.
+# Offset and length of the address field in sockaddr_in and sockaddr_in6.
 _ADDRESS_FIELDS = {socket.AF_INET: (4, 4), socket.AF_INET6: (8, 16)}
-_RETRANSMIT_SECONDS = 1.0  # TCP repeats a lost connection request after this long.
+_RETRANSMIT_SECONDS = 1.0  # TCP retransmits a lost connection request after this long.
 
 
 class InterfaceAddress(NamedTuple):
-    """An IP address of this node, and the name of its network interface."""
+    """One of this node's IP addresses, and the name of its network interface."""
 
     interface: str
     address: str
 
 
 class SocketAddress(NamedTuple):
-    """The IP address and the port of a listening socket."""
+    """A listening socket's IP address and port."""
 
     address: str
     port: int
 
 
 class _Ifaddrs(ctypes.Structure):
-    """The beginning of ``struct ifaddrs``, as described in getifaddrs(3)."""
+    """The first few fields of ``struct ifaddrs``. See getifaddrs(3)."""
 
     _fields_ = (
         ("next", ctypes.c_void_p),
@@ -54,7 +54,7 @@ def family_of(address: str) -> socket.AddressFamily:
 
 
 def is_loopback(address: str) -> bool:
-    """Return whether an IP address can only be reached from its own node."""
+    """Return whether an IP address is only reachable from the same node."""
     return address.startswith(("127.", "::ffff:127.")) or address == "::1"
 
 
@@ -67,7 +67,7 @@ def is_local(address: str) -> bool:
 
 
 def resolve(name: str) -> list[str]:
-    """Return the IP addresses of a host name, or an empty list if it does not resolve."""
+    """Return the IP addresses for a hostname, or an empty list if it doesn't resolve."""
     try:
         entries = socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError):
@@ -76,19 +76,19 @@ def resolve(name: str) -> list[str]:
 
 
 def source_address(destination: str) -> str | None:
-    """Return the address from which this node sends to an IP address, if it has a route."""
+    """Return this node's source address for reaching ``destination``, if there's a route."""
     with suppress(OSError), socket.socket(family_of(destination), socket.SOCK_DGRAM) as probe:
-        probe.connect((destination, 1))  # This sends nothing.
+        probe.connect((destination, 1))  # Connecting a UDP socket doesn't send anything.
         return str(probe.getsockname()[0])
     return None
 
 
 def list_addresses(*, with_link_local: bool = False) -> list[InterfaceAddress]:
-    """Return the addresses of all running interfaces, or an empty list on other systems than Linux.
+    """Return the addresses of all running interfaces. Returns an empty list except on Linux.
 
     Args:
-        with_link_local: Whether to include link-local IPv6 addresses, as in ``fe80::1%eth0``. gloo
-            can use them only if the interface has the same number on all nodes.
+        with_link_local: Whether to include link-local IPv6 addresses such as ``fe80::1%eth0``. gloo
+            can only use them if the interface has the same index on all nodes.
     """
     if sys.platform != "linux":
         return []
@@ -129,23 +129,23 @@ def _read_address(entry: _Ifaddrs) -> str | None:
 
 
 def network_identity() -> str:
-    """Return an ID that is equal for the processes that share a loopback interface."""
+    """Return an ID that's the same for all processes that share a loopback interface."""
     try:
         kernel = Path("/proc/sys/kernel/random/boot_id").read_text()
         namespace = Path("/proc/self/ns/net").stat().st_ino
     except OSError:
         kernel = socket.gethostname()
         namespace = 0
-    # Virtual machines that were restored from one snapshot differ only in their addresses.
-    # gVisor may list the addresses in another order each time.
+    # Include the addresses, since they're all that distinguishes VMs restored from the same
+    # snapshot. Sort them because gVisor may list them in a different order each time.
     facts = (kernel, namespace, sorted(list_addresses()))
     return sha256(repr(facts).encode()).hexdigest()[:16]
 
 
 def listen(addresses: Iterable[str], sockets: ExitStack) -> list[SocketAddress]:
-    """Listen on a free port of each address, until ``sockets`` is closed.
+    """Listen on a free port at each address until ``sockets`` is closed.
 
-    The kernel completes the connections of :func:`probe`. They are never accepted or read.
+    The kernel completes the handshake for :func:`probe`, so we never accept or read a connection.
     """
     endpoints = []
     for address in addresses:
@@ -160,13 +160,13 @@ def listen(addresses: Iterable[str], sockets: ExitStack) -> list[SocketAddress]:
 def probe(
     endpoints: Sequence[SocketAddress], timeout: float, *, needs_one: bool = False
 ) -> dict[SocketAddress, str]:
-    """Connect to endpoints on other nodes, all at once, and return the reason for each failure.
+    """Connect to endpoints on other nodes concurrently, and return the reason for each failure.
 
     Args:
-        endpoints: Where to connect.
+        endpoints: The endpoints to connect to.
         timeout: The timeout in seconds.
-        needs_one: Whether to stop early after a success. The remaining endpoints then get the time
-            for a lost packet and for a few more round trips.
+        needs_one: Whether to stop early once a connection succeeds. The remaining endpoints still
+            get enough time for one retransmission and a few more round trips.
     """
     local_addresses = {entry.address for entry in list_addresses()}
     failures = {}
@@ -204,16 +204,16 @@ def probe(
 
 
 def _check_remote(endpoint: SocketAddress, local_addresses: Collection[str]) -> str:
-    """Return why an endpoint from another rank cannot lead to its node, or an empty string."""
+    """Return why an endpoint can't be used to reach another node, or "" if it might work."""
     try:
         address = ipaddress.ip_address(endpoint.address)
     except ValueError:
         return "not an IP address"
-    if "%" in endpoint.address:  # A scope names an interface of the other node.
+    if "%" in endpoint.address:  # A scope ID refers to an interface on the other node.
         return "not a global address"
     if not 0 < endpoint.port < 2**16:
         return "not a port"
-    # The connection would stay on this node. For example, docker0 has 172.17.0.1 everywhere.
+    # We'd just be connecting to ourselves. For example, docker0 is 172.17.0.1 on every node.
     if address.is_loopback or endpoint.address in local_addresses:
         return "both hosts have this address"
     return ""

@@ -1,19 +1,19 @@
 """Connects the ranks of a large job pair by pair, the first time each pair is used.
 
 gloo has a lazy mode, but it doesn't work for us. It looks up each new peer in the store, which may
-have exited with rank 0. It also blocks until that peer connects too, and holds a lock meanwhile, so
-the waiting rank can't hear about failures on its other connections.
+have exited along with rank 0. It also blocks until that peer connects too, holding a lock the
+entire time, so the waiting rank can't receive failure reports on its other connections.
 
 Instead, each pair gets its own two-rank gloo backend. To create one, the two ranks have to swap
-their gloo addresses. Every rank listens on a port for this, and learns all ports at startup::
+their gloo addresses. Every rank listens on a port for this, and the ports are shared at startup::
 
     rank 3 needs rank 7  --- its gloo address --->  a background thread on rank 7
                          <-- its gloo address ----
                          <====== gloo connects ======>
 
-So connecting doesn't need the store or the peer's main thread. A late peer is waited for in the
-exchange itself, just like in a small job, and a peer that has exited refuses the connection.
-Only addresses are sent to these ports. All other messages go over gloo.
+This means that connecting doesn't need the store or the peer's main thread. If a peer is late, we
+wait for it in the exchange itself, just like in a small job. If it has exited, the connection is
+refused. These ports are only used for addresses. All other messages go over gloo.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ if TYPE_CHECKING:
 
 _MAX_MESSAGE_BYTES = 4 << 10
 _MAX_DIRECTORY_BYTES = 64 << 20
-_SPARE_FILES = 2  # One for a message to the peer, and one for the message from it.
+_SPARE_FILES = 2  # One descriptor for our message to the peer, and one for its message to us.
 _NETWORK_ERRORS = (errno.ETIMEDOUT, errno.EHOSTUNREACH, errno.ENETUNREACH)
 # Each exchange enforces its own timeout, so gloo's must never expire first.
 _GLOO_TIMEOUT = timedelta(days=1)
@@ -64,7 +64,7 @@ _PROBE_INTERVAL = 0.5
 
 
 class _Directory(NamedTuple):
-    """The ports of all ranks, and a random token that tells this group's messages from others."""
+    """Every rank's listening port, plus a random token that identifies this group's messages."""
 
     token: str
     listeners: list[SocketAddress]
@@ -83,7 +83,7 @@ class _PairStore(Store):
     """The store that gloo uses to connect one pair. Whatever one rank sets is sent to the other.
 
     Attributes:
-        finished: Set once the attempt to connect has succeeded or failed.
+        finished: Set once the connection attempt succeeds or fails.
         error: Why it failed, if it did.
     """
 
@@ -127,7 +127,7 @@ class PairwiseBackend:
     """A ``gloo.Backend`` made of one two-rank backend per peer. This requires Linux.
 
     Args:
-        rank: The rank of this process.
+        rank: This process's rank.
         size: The number of ranks.
         address: The IP address to listen on.
         device: The gloo device for that address, which all pairs share.
@@ -178,10 +178,11 @@ class PairwiseBackend:
     # ---- startup ---------------------------------------------------------------------------------
 
     def start(self, store: Store, deadline: float) -> None:
-        """Learn the ports of all ranks, and run a barrier. All ranks must call this.
+        """Share every rank's port, then run a barrier. All ranks must call this.
 
-        The barrier keeps rank 0 and its store alive until every rank has the ports. It also reveals
-        a firewall, and leaves O(log n) connections over which a failure can reach every rank.
+        The barrier keeps rank 0 and its store alive until every rank has the ports. It also detects
+        firewalls early, and creates O(log n) connections through which a failure can reach every
+        rank.
         """
         self._directory = self._share_ports(store, deadline)
         start_daemon(self._accept, "collectives-listener")
@@ -195,7 +196,7 @@ class PairwiseBackend:
         try:
             self.connect(peer, deadline)
         except (ConnectionLostError, TransportTimeoutError) as error:
-            # This early, we can't tell a rank that has exited from a firewall.
+            # At this stage, we can't tell whether the peer exited or a firewall is blocking it.
             raise RuntimeError(f"rank {peer} exited or is unreachable") from error
         sent, received = torch.zeros(2, 1, dtype=torch.uint8, device="cpu")
         return [self.recv([received], peer, BARRIER_TAG), self.send([sent], peer, BARRIER_TAG)]
@@ -236,7 +237,7 @@ class PairwiseBackend:
 
         Raises:
             ConnectionLostError: The peer has exited, or this backend was closed.
-            TransportTimeoutError: The ``time.monotonic()`` value ``deadline`` passed.
+            TransportTimeoutError: ``deadline`` (a ``time.monotonic()`` value) passed.
             OSError: This process has too many open files, or has no route to the peer at startup.
             RuntimeError: gloo could not connect.
         """
@@ -272,7 +273,7 @@ class PairwiseBackend:
         return False
 
     def _start_pair(self, peer: int) -> _PairStore:
-        """Start connecting to ``peer``, unless that has already started."""
+        """Start connecting to ``peer``, unless we already have."""
         with self._lock:
             if peer not in self._pairs:
                 pair = _PairStore(partial(self._send_key, peer), self._closed)
@@ -291,7 +292,7 @@ class PairwiseBackend:
         pair.finished.set()
 
     def _check_spare_files(self) -> None:
-        """Raise an ``OSError`` if we're short of descriptors. gloo would abort the process."""
+        """Raise ``OSError`` if we're low on file descriptors, before gloo aborts the process."""
         with self._lock, ExitStack() as stack:
             num_connecting = len(self._pairs) - len(self._backends)
             for _ in range(num_connecting + _SPARE_FILES):
@@ -307,7 +308,7 @@ class PairwiseBackend:
                     sock.shutdown(socket.SHUT_WR)
                     return
             except OSError as error:
-                # A network that worked at startup may recover before the exchange times out.
+                # The network worked at startup, so it may recover before the exchange times out.
                 if not (self._has_started and error.errno in _NETWORK_ERRORS):
                     raise
             self._closed.wait(_PROBE_INTERVAL)
@@ -322,7 +323,7 @@ class PairwiseBackend:
             start_daemon(partial(self._receive_key, sock), "collectives-connect")
 
     def _receive_key(self, sock: socket.socket) -> None:
-        """Read one message. Probes are empty, and strangers don't know the token."""
+        """Read one message, ignoring probes (which are empty) and anything without our token."""
         with suppress(OSError, ValueError, MalformedRecord), sock:
             sock.settimeout(None)
             data = sock.recv(_MAX_MESSAGE_BYTES, socket.MSG_WAITALL)

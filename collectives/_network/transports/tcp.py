@@ -1,14 +1,14 @@
-"""Replaces the private gloo backend on macOS and Windows, with TCP sockets within one node.
+"""Replaces the private gloo backend with single-node TCP sockets on macOS and Windows.
 
-There, gloo runs on libuv, which lacks three things that ``gloo.py`` relies on:
+On these platforms, gloo runs on libuv and is missing three behaviors that ``gloo.py`` relies on:
 
 - A receive accepts a message that is shorter than its buffer.
 - A closed connection fails its pending messages, and rejects new ones.
 - A wait that times out closes all connections.
 
-Each pair of ranks has one socket, which carries messages of the form ``tag | length | content``.
-One thread reads and writes all sockets. The caller's thread never touches them, because Ctrl-C
-could interrupt that thread between sending some bytes and counting them.
+Each pair of ranks shares one socket, which carries messages of the form ``tag | length | content``.
+A single thread reads and writes all the sockets. The caller's thread never touches them, because
+Ctrl-C could interrupt it after it sends some bytes but before it records how many.
 """
 
 from __future__ import annotations
@@ -41,41 +41,42 @@ if TYPE_CHECKING:
     from torch.distributed import Store  # type: ignore[attr-defined]  # not in __all__
 
 REPLACES_GLOO = sys.platform != "linux"
-# macOS renames a laptop when it joins another network, and ranks may first exchange much later.
+# Read the hostname at import. macOS renames a laptop when it joins a different network, and the
+# first exchange may come much later.
 _HOSTNAME = socket.gethostname()
 
-_HEADER = struct.Struct("<IQ")  # The tag and the length of a message.
+_HEADER = struct.Struct("<IQ")  # A message's tag and length.
 _CLOSED = "the connection was closed"
 
-_MAX_WRITE_BYTES = 1 << 20  # Windows would copy a whole tensor to the kernel, however large.
-# The sender of a message of this size does not wait for it, and may exit right after posting it.
+_MAX_WRITE_BYTES = 1 << 20  # Otherwise, Windows copies the entire tensor into the kernel at once.
+# Senders don't wait for messages up to this size, and may exit right after posting one.
 _MAX_UNWAITED_BYTES = 16 << 10
-# A caller waits this many seconds for the backend's thread, which may be gone if the process is
-# exiting.
+# Maximum time a caller waits for the backend's thread, in seconds. The thread may already be gone
+# if the process is exiting.
 _HANDOVER_TIMEOUT = 1.0
-_MAX_SOCKET_TIMEOUT = 1e6  # In seconds. The system calls count milliseconds in 31 bits.
+_MAX_SOCKET_TIMEOUT = 1e6  # In seconds. System calls take a 31-bit count of milliseconds.
 
 
 def required_settings() -> dict[str, str]:
-    """Return what the ranks must agree on at the rendezvous, so that they can connect."""
+    """Return the settings that the ranks must agree on at the rendezvous in order to connect."""
     return {"host": _HOSTNAME} if REPLACES_GLOO else {}
 
 
 class TcpBackend:
-    """A :class:`~.gloo.Backend` that connects to all other ranks, which must do the same.
+    """A :class:`~.gloo.Backend` that connects to all other ranks. Every rank must create one.
 
     Raises:
-        OSError: A connection has failed or timed out.
-        RuntimeError: A rank has not published its port in time.
+        OSError: A connection failed or timed out.
+        RuntimeError: A rank didn't publish its port in time.
     """
 
     def __init__(self, store: Store, rank: int, size: int, timeout: float) -> None:
         sockets = _connect_all(store, rank, size, deadline=time.monotonic() + timeout)
-        # A signal handler may post while its thread holds this lock.
+        # Reentrant, because a signal handler may post a message while its thread holds the lock.
         self._lock = threading.RLock()
         self._pairs = {peer: _Pair(sock, self._lock) for peer, sock in sockets.items()}
         self._is_closing = False
-        # A byte on this pair of sockets ends the thread's wait.
+        # Writing a byte to this socket pair wakes up the I/O thread.
         self._wake_writer, self._wake_reader = socket.socketpair()
         self._wake_writer.settimeout(0)
         if self._wake_writer.family == socket.AF_INET:  # On Windows, TCP would delay the byte.
@@ -83,7 +84,7 @@ class TcpBackend:
         self._thread = start_daemon(self._run, "collectives-tcp")
 
     def send(self, tensors: list[Tensor], peer: int, tag: int, /) -> _TcpWork:
-        """Post a send. If it is small and first in its queue, wait until the kernel has it."""
+        """Post a send. If it's small and first in the queue, wait until the kernel accepts it."""
         work = _TcpWork(tensors[0], on_timeout=self._close)
         pair = self._pairs[peer]
         is_first = not pair.has_output
@@ -100,13 +101,13 @@ class TcpBackend:
         return work
 
     def _close(self) -> None:
-        """Close all connections. Afterward, no tensor is read or written."""
+        """Close all connections. No tensors are read or written after this."""
         self._is_closing = True
         self._wake()
         self._thread.join(_HANDOVER_TIMEOUT)
 
     def _wake(self) -> None:
-        # The send fails only if the thread has ended, or has many unread wake-up bytes already.
+        # This only fails if the thread has exited or already has plenty of unread wake-up bytes.
         with self._lock, suppress(OSError):
             self._wake_writer.send(b"\0")
 
@@ -127,7 +128,7 @@ class TcpBackend:
             selector.register(pair.socket, selectors.EVENT_READ, pair)
         selector.register(self._wake_reader, selectors.EVENT_READ)
         while open_pairs:
-            # Read this first, so that an exit message that precedes the close is still written.
+            # Read the flag first, so that an exit message posted before closing still gets written.
             is_closing = self._is_closing
             for pair in open_pairs:
                 pair.write()
@@ -154,7 +155,8 @@ class _TcpWork:
         self._on_timeout = on_timeout
         self._is_finished = False
         self._is_lost = False
-        self._running = threading.Lock()  # Ctrl-C can leave the inner lock of an Event held.
+        # Use a Lock rather than an Event, since Ctrl-C can leave an Event's internal lock held.
+        self._running = threading.Lock()
         self._running.acquire()
 
     def finish(self, *, is_lost: bool) -> None:
@@ -163,7 +165,7 @@ class _TcpWork:
         self._running.release()
 
     def join(self, seconds: float) -> bool:
-        """Return whether the message has completed or failed within this time."""
+        """Wait up to ``seconds`` for the message to complete or fail. Return whether it did."""
         return self._is_finished or self._running.acquire(timeout=seconds)
 
     def wait(self, timeout: timedelta) -> None:
@@ -176,10 +178,10 @@ class _TcpWork:
 
 
 class _Pair:
-    """The connection to one peer. The n-th message with a tag fills the n-th receive of that tag.
+    """A connection to one peer. For each tag, messages are matched to receives in order.
 
-    Any thread may post a send or a receive. Only the thread of the :class:`TcpBackend` calls
-    :meth:`read`, :meth:`write` and :meth:`close`. Those three methods never wait for the peer.
+    Any thread may post a send or receive. Only the :class:`TcpBackend`'s thread calls :meth:`read`,
+    :meth:`write` and :meth:`close`, none of which ever block on the peer.
     """
 
     def __init__(self, sock: socket.socket, lock: threading.RLock) -> None:
@@ -188,10 +190,10 @@ class _Pair:
         self.socket = sock
         self._lock = lock
         self._is_closed = False
-        # The buffers that remain to be written, each with its send, or with None for a header.
+        # Buffers waiting to be written, each paired with its send (or None for a header).
         self._output: deque[tuple[memoryview, _TcpWork | None]] = deque()
-        self._receives: dict[int, deque[_TcpWork]] = defaultdict(deque)  # By tag.
-        # The messages that have arrived before their receive was posted, by tag.
+        self._receives: dict[int, deque[_TcpWork]] = defaultdict(deque)  # Keyed by tag.
+        # Messages that arrived before their receive was posted, keyed by tag.
         self._early: dict[int, deque[bytearray]] = defaultdict(deque)
         self._buffers = self._buffers_to_fill()
         self._unfilled = next(self._buffers)
@@ -209,7 +211,7 @@ class _Pair:
 
     def post_receive(self, tag: int, work: _TcpWork) -> None:
         with self._lock:
-            # A peer may have sent its last message and exited before this rank asks for it.
+            # The peer may have sent its last message and exited before we posted the receive.
             if self._is_closed and not self._early[tag]:
                 raise RuntimeError(_CLOSED)
             if tag != PROBE_TAG:  # No message matches a probe, so queued probes would pile up.
@@ -217,7 +219,7 @@ class _Pair:
                 self._deliver_early(tag)
 
     def write(self) -> None:
-        """Write what the kernel takes."""
+        """Write as much as the kernel will accept."""
         while self._output:
             memory, work = self._output[0]
             try:
@@ -225,9 +227,10 @@ class _Pair:
             except BlockingIOError:
                 return
             except OSError as error:
-                if error.errno == errno.ENOBUFS:  # macOS is short of buffers for a moment.
+                if error.errno == errno.ENOBUFS:  # macOS is temporarily out of buffers.
                     return
-                # Nothing may follow half a message. But what the peer has sent is still read.
+                # We can't send anything after a partial message, but we can still read what the
+                # peer sent.
                 with suppress(OSError):
                     self.socket.shutdown(socket.SHUT_WR)
                 self._fail_sends()
@@ -240,7 +243,7 @@ class _Pair:
                 work.finish(is_lost=False)
 
     def read(self) -> bool:
-        """Read some of what has arrived, and return whether more can follow."""
+        """Read some of the available data, and return whether the connection is still open."""
         try:
             count = self.socket.recv_into(self._unfilled)
         except BlockingIOError:
@@ -269,7 +272,7 @@ class _Pair:
                 work.finish(is_lost=True)
 
     def _buffers_to_fill(self) -> Iterator[memoryview]:
-        """Yield where the next bytes belong. The caller fills each buffer before the next."""
+        """Yield buffers for the incoming bytes. The caller must fill each one before the next."""
         header = bytearray(_HEADER.size)
         while True:
             yield memoryview(header)
@@ -277,7 +280,7 @@ class _Pair:
             with self._lock:
                 works = self._receives[tag]
                 is_expected = bool(works) and length <= len(works[0].memory)
-            if is_expected:  # The receive stays in its queue, so that a close fails it.
+            if is_expected:  # Leave the receive in its queue for now, so that close() can fail it.
                 yield works[0].memory[:length]
                 with self._lock:
                     works.popleft().finish(is_lost=False)
@@ -303,7 +306,7 @@ class _Pair:
         self._forget_empty_queues(tag)
 
     def _forget_empty_queues(self, tag: int) -> None:
-        """Drop a tag's empty queues, which would pile up because each payload size is a tag."""
+        """Drop a tag's empty queues. Every payload size is its own tag, so they'd pile up."""
         for queues in (self._receives, self._early):
             if not queues.get(tag):
                 queues.pop(tag, None)
@@ -313,17 +316,17 @@ class _Pair:
 
 
 class _Ports(NamedTuple):
-    """The port on which a rank listens, and the one from which it connects to each lower rank."""
+    """A rank's listening port, and the source port it uses to connect to each lower rank."""
 
     listening: int
     outgoing: list[int]
 
 
 def _connect_all(store: Store, rank: int, size: int, deadline: float) -> dict[int, socket.socket]:
-    """Accept the higher ranks, then connect to the lower ones, and return the sockets by peer.
+    """Accept higher ranks, then connect to lower ranks. Return the sockets, keyed by peer.
 
-    Any process can connect, but only a peer can do so from the port that it holds and has
-    published. So nothing is read from a stranger, and a stranger cannot make this rank wait.
+    Any process can connect, but only a real peer can connect from the source port that it bound and
+    published. So we never read from an unknown process, and one can't make this rank wait.
     """
     address = loopback_address()
     family = family_of(address)
@@ -360,7 +363,7 @@ def _connect_all(store: Store, rank: int, size: int, deadline: float) -> dict[in
 
 
 def _remaining(deadline: float, peers: Iterable[int]) -> float:
-    """Return the timeout for the next wait for these peers, or raise if the time is up."""
+    """Return the time left to wait for these peers, or raise ``TimeoutError`` if there's none."""
     seconds = deadline - time.monotonic()
     if seconds <= 0:
         raise TimeoutError(f"{format_ranks(sorted(peers))} did not connect in time")
