@@ -487,7 +487,7 @@ class StatusProbe:
     def wait_for_delivery(self) -> None:
         """Wait for all peers to confirm our exit message. Otherwise, we'd seem to have crashed.
 
-        Peers that we recently sent data to get extra time.
+        We wait longer for a peer if we recently sent it data.
         """
         assert self._notified_at is not None
         for peer in self._host.links.peers:

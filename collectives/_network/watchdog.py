@@ -201,7 +201,7 @@ class Watchdog:
     # ---- the watchdog thread ---------------------------------------------------------------------
 
     def poll(self, now: float) -> None:
-        """Check this rank's progress once. Doesn't use the store as long as exchanges complete."""
+        """Check this rank's progress once. Avoids the store while exchanges keep completing."""
         wait = self._progress.wait
         activity = (self._progress.latest, wait)
         if activity != self._activity:

@@ -103,8 +103,7 @@ class GroupChoice:
         if self.group is None:
             return _mesh_group(strategy, self.mesh_axis)
         if callable(self.group):
-            # Check before calling the user's function, which may create a group (a collective
-            # call).
+            # Check first, since the user's function may create a group, which needs all ranks.
             check_not_in_dataloader_worker()
         group = self.group() if callable(self.group) else self.group
         if not _is_group(group):

@@ -553,7 +553,7 @@ class _Connector:
         listen = partial(self.listen, stack)
         self._endpoints = self.all_gather("listen", listen, _ProcessClaim)
         for rank, endpoint in self._endpoints.items():
-            # An arbitrary name could point us at a socket owned by another of the user's programs.
+            # An arbitrary name could point us at some other program that this user is running.
             is_valid = _TOKEN.fullmatch(endpoint.token) and endpoint.pid > 0
             if not is_valid:
                 what = describe_key(f"listen/{rank}", self._rank)

@@ -326,7 +326,7 @@ def _connect_all(store: Store, rank: int, size: int, deadline: float) -> dict[in
     """Accept higher ranks, then connect to lower ranks. Return the sockets, keyed by peer.
 
     Any process can connect, but only a real peer can connect from the source port that it bound and
-    published. So we never read from an unknown process, and one can't make this rank wait.
+    published. So we never read from an unknown process or block waiting for one.
     """
     address = loopback_address()
     family = family_of(address)
