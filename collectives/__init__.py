@@ -1,7 +1,7 @@
 """Exchange tensors between ranks inside a PyTorch training step, with exact gradients.
 
-Create an :class:`Exchange` from a topology and the adapter of your runtime, and call it on every
-rank. In a LightningModule::
+Create an :class:`Exchange` from a topology and the adapter for your framework or launcher, then
+call its operations on every rank. For example, in a LightningModule::
 
     from adapters.lightning import LightningAdapter
     from collectives import Exchange, Ring
@@ -15,9 +15,10 @@ rank. In a LightningModule::
         from_left, from_right = self.exchange.exchange(to_left=x, to_right=x)
         return (x * (from_left + from_right)).mean()
 
-Fabric has ``adapters.fabric.FabricAdapter``, and torchrun ``adapters.raw_ddp.RawDDPAdapter``.
-There, join the loss yourself, as in ``fabric.backward(exchange.join(loss))`` or
-``exchange.join(loss).backward()``. To try a call, simulate the ranks:
+With Fabric, use ``adapters.fabric.FabricAdapter``, and with torchrun, use
+``adapters.raw_ddp.RawDDPAdapter``. In both cases, you need to call ``join`` on the loss yourself:
+``fabric.backward(exchange.join(loss))`` or ``exchange.join(loss).backward()``. To try out an
+operation without launching a job, simulate the ranks:
 
     >>> import torch
     >>> from collectives import Exchange, Ring
@@ -31,24 +32,26 @@ There, join the loss yourself, as in ``fabric.backward(exchange.join(loss))`` or
 Where to go next:
 
 - ``help(Exchange)`` lists the operations, from ``shift`` to ``halo_exchange`` and ``all_gather``.
-- ``collectives.functional`` has them as functions of a process group, for layers and losses.
-- :class:`Ring`, :class:`Mesh`, :class:`Graph` and :class:`Schedule` say who the neighbors are.
-- :func:`rank_local` and :func:`independent_replicas` let the ranks hold different weights.
-- ``collectives.nn`` has ring attention and contrastive losses.
-- ``collectives.parallel``, which is experimental, splits an existing model across ranks.
-- ``collectives.adapters`` has the adapters too, for a project with its own ``adapters``.
-- ``python -m collectives doctor`` checks an installation, a cluster, and gradients on its GPUs.
+- ``collectives.functional`` provides the operations as functions that take a process group, for use
+  in layers and losses.
+- :class:`Ring`, :class:`Mesh`, :class:`Graph` and :class:`Schedule` define each rank's neighbors.
+- :func:`rank_local` and :func:`independent_replicas` let each rank have different weights.
+- ``collectives.nn`` provides ring attention and contrastive losses.
+- ``collectives.parallel`` (experimental) splits an existing model across ranks.
+- ``collectives.adapters`` re-exports the adapters, in case your project has its own ``adapters``.
+- ``python -m collectives doctor`` checks your installation, your cluster, and the gradients
+  computed on its GPUs.
 
-A name with a leading underscore is private. To change the library, start with the docstrings of
-``_operations`` (what is sent to whom), ``_engine`` (one exchange), ``_network`` (transports,
-timeouts and failures) and ``adapters._lightning`` (the Trainer). ``docs/architecture.md`` describes
-the layers.
+Names with a leading underscore are private. If you want to work on the library, start with the
+docstrings of ``_operations`` (what each rank sends and receives), ``_engine`` (how a single
+exchange runs), ``_network`` (transports, timeouts and failures) and ``adapters._lightning`` (the
+Trainer integration). ``docs/architecture.md`` describes how the layers fit together.
 """
 
 import torch
 
-# This comes first, because an older torch lacks names that the modules below import.
-if torch.__version__ < "2.8.dev0":  # Prereleases of 2.8, as in NVIDIA's containers, may try.
+# Check the version first, because the modules below import names that older versions don't have.
+if torch.__version__ < "2.8.dev0":  # Allow 2.8 prereleases, e.g. in NVIDIA's containers.
     raise ImportError(
         f"torch-collectives needs torch 2.8 or newer, but found {torch.__version__}; upgrade torch"
     )

@@ -1,9 +1,10 @@
 """Drop-in replacements for widely copied communication helpers.
 
-The ``neighbour_exchange*`` functions have the names and signatures of those in open_clip's SigLIP
-loss. Unlike the originals, they keep left and right apart on two ranks, run on one rank with gloo
-too, and raise if the calls of the ranks do not match. As in open_clip, only the ``_with_grad``
-variants have gradients, which behave as in ``collectives.functional``::
+The ``neighbour_exchange*`` functions have the same names and signatures as the helpers in
+open_clip's SigLIP loss. Unlike the originals, they don't mix up left and right with two ranks, they
+work on a single rank even with gloo, and they raise an error if the ranks' calls don't match. As in
+open_clip, only the ``_with_grad`` variants are differentiable. Their gradients follow the same
+rules as ``collectives.functional``::
 
     from collectives.compat import neighbour_exchange_bidir_with_grad
 
@@ -46,8 +47,8 @@ def neighbour_exchange(
 ) -> Tensor:
     """Send ``tensor`` to ``to_rank`` and return the tensor received from ``from_rank``.
 
-    This function is not differentiable, and warns if that drops a gradient; see
-    :func:`neighbour_exchange_with_grad`.
+    This function isn't differentiable, and you'll get a warning if a gradient is lost as a result.
+    Use :func:`neighbour_exchange_with_grad` if you need gradients.
 
     Args:
         from_rank: The global rank to receive from.
@@ -87,10 +88,12 @@ def neighbour_exchange_bidir(
 ) -> tuple[Tensor, Tensor]:
     """Exchange tensors with both neighbors and return ``(from_right, from_left)``.
 
-    ``from_right`` has the shape and dtype of ``tensor_to_left``, and ``from_left`` those of
-    ``tensor_to_right``. Each rank must be the ``right_rank`` of its ``left_rank``. This function is
-    not differentiable, and warns if that drops a gradient; see
-    :func:`neighbour_exchange_bidir_with_grad`.
+    ``from_right`` has the same shape and dtype as ``tensor_to_left``, and ``from_left`` matches
+    ``tensor_to_right``. The neighbors must be consistent: each rank must be the ``right_rank`` of
+    its ``left_rank``.
+
+    This function isn't differentiable, and you'll get a warning if a gradient is lost as a result.
+    Use :func:`neighbour_exchange_bidir_with_grad` if you need gradients.
 
     Raises:
         ArgumentError: A rank is not a member of the group.
@@ -115,7 +118,7 @@ def neighbour_exchange_bidir_with_grad(
     exchange = find_exchange(group, tensor_to_left, tensor_to_right)
     left = _group_rank(exchange, group, left_rank)
     right = _group_rank(exchange, group, right_rank)
-    # What travels to the left is on channel 0, and arrives from the right.
+    # Channel 0 carries the tensors moving left, so we receive on it from the right neighbor.
     sends = (Transfer(left, channel=0), Transfer(right, channel=1))
     receives = (Transfer(right, channel=0), Transfer(left, channel=1))
     plan = Plan("neighbour_exchange_bidir", sends, receives)
@@ -129,8 +132,8 @@ def neighbour_exchange_bidir_with_grad(
 def _warn_if_detaching(
     operation: str, alternative: str, group: ProcessGroup | None, *tensors: Tensor
 ) -> None:
-    """Warn if a call that is not differentiable receives a tensor that expects a gradient."""
-    if torch.compiler.is_compiling():  # A warning would break the graph.
+    """Warn if a tensor that requires grad is passed to a non-differentiable function."""
+    if torch.compiler.is_compiling():  # Calling warnings.warn would cause a graph break.
         return
     if torch.is_grad_enabled() and any(x.requires_grad for x in tensors):
         exchange = find_exchange(group, *tensors)

@@ -1,4 +1,4 @@
-"""The exceptions that this library raises.
+"""The exceptions raised by this library.
 
 ::
 
@@ -14,8 +14,9 @@
         ├── MalformedRecord
         └── ExchangeClosed
 
-The first three report invalid usage, and ``ExchangeError`` reports failed communication. A message
-names the operation, the expected and actual values, the rank, and how to fix it.
+The first three subclasses indicate incorrect usage, while ``ExchangeError`` indicates a
+communication failure. Error messages include the operation, the expected and actual values, the
+rank, and a suggested fix.
 """
 
 from __future__ import annotations
@@ -38,15 +39,15 @@ __all__ = [
 
 
 class CollectivesError(Exception):
-    """The base class of all exceptions that this library raises."""
+    """Base class for all exceptions raised by this library."""
 
 
 class TopologyError(CollectivesError, ValueError):
-    """A topology is invalid, or does not have the requested rank or axis."""
+    """The topology is invalid or doesn't have the requested rank or axis."""
 
 
 class ContextError(CollectivesError, RuntimeError):
-    """The runtime is uninitialized, shut down, or inconsistent with ``torch.distributed``."""
+    """The framework is uninitialized, shut down, or inconsistent with ``torch.distributed``."""
 
 
 class ArgumentError(CollectivesError, ValueError):
@@ -54,23 +55,23 @@ class ArgumentError(CollectivesError, ValueError):
 
 
 class CheckpointError(CollectivesError, RuntimeError):
-    """A checkpoint with rank-local parameters could not be saved, or does not fit this run."""
+    """A checkpoint with rank-local parameters couldn't be saved or doesn't match this run."""
 
 
 class ExchangeError(CollectivesError, RuntimeError):
-    """The base class of communication failures.
+    """Base class for communication failures.
 
     Attributes:
-        is_rank_lost: Whether a rank has died, or is on another host and cannot be reached. A
-            collective, such as the one that saves a distributed checkpoint, would then fail or wait
-            until its own timeout. A rank on this host that is only suspended does not count.
+        is_rank_lost: Whether a rank has died, or is on another node and unreachable. If so, a
+            collective (e.g. for saving a distributed checkpoint) will fail or block until it times
+            out. A suspended rank on the same node doesn't count as lost.
     """
 
     is_rank_lost = False
 
 
 class ExchangeMismatch(ExchangeError):  # noqa: N818
-    """The ranks made calls that do not match, for example in order, shape or dtype."""
+    """The ranks' calls don't match, e.g. because their order, shapes or dtypes differ."""
 
 
 class PeerLost(ExchangeError):  # noqa: N818
@@ -82,7 +83,7 @@ class ExchangeTimeout(ExchangeError, TimeoutError):  # noqa: N818
 
 
 class MalformedRecord(ExchangeError):  # noqa: N818
-    """A message or a value in the store does not have the form that this version writes."""
+    """A message or a value in the store isn't in the format this library version expects."""
 
 
 class ExchangeClosed(ExchangeError):  # noqa: N818
@@ -90,8 +91,8 @@ class ExchangeClosed(ExchangeError):  # noqa: N818
 
 
 class GatherWarning(UserWarning):
-    """An operation gathered a large sharded tensor, which is exact but costs memory."""
+    """An operation had to gather a large sharded tensor. This is exact but costs extra memory."""
 
 
 class KernelWarning(UserWarning):
-    """A fused kernel failed its self-check on this machine, so a slower one is used."""
+    """A fused kernel failed its self-check on this machine, so a slower one is used instead."""

@@ -2,10 +2,11 @@
 
 The values are sent in CPU tensors, outside autograd, so reading them never synchronizes a device.
 
-:func:`all_reduce_max` takes a logarithmic number of rounds, and :func:`min_and_max` and the three
-``gather_*`` functions are built on it. They involve every rank unless you pass a ``group``. Each
-call also sends its :class:`CallKey`, so ranks that pass different options raise a mismatch.
-:func:`transpose_sizes` is the all-to-all counterpart, and :func:`send_bytes` is for neighbors.
+:func:`all_reduce_max` takes a logarithmic number of rounds. :func:`min_and_max` and the three
+``gather_*`` functions are built on top of it. They involve every rank, unless you pass a ``group``
+to :func:`gather_integers` or :func:`gather_bytes`. Each call also sends its :class:`CallKey`, so
+ranks that pass different options get a mismatch error. :func:`transpose_sizes` is the all-to-all
+counterpart, and :func:`send_bytes` sends to neighbors.
 """
 
 from __future__ import annotations
@@ -39,22 +40,22 @@ if TYPE_CHECKING:
     from ..errors import CollectivesError
     from ..topology._group import Group
 
-MAX_MESSAGE_BYTES = 16 << 20  # The limit for the description and the values of one pytree.
+MAX_MESSAGE_BYTES = 16 << 20  # Size limit for one pytree's description and Python values.
 _CPU = torch.device("cpu")
 _LENGTH_BYTES = 8
-_FIRST_BLOCK_BYTES = 512  # A message to a neighbor that fits into this takes a single exchange.
+_FIRST_BLOCK_BYTES = 512  # Messages to a neighbor that fit in this block need only one exchange.
 _INLINE_BYTES = _FIRST_BLOCK_BYTES - _LENGTH_BYTES
 _MAX_DIMS = 64
-_MAX_EXTENT = 2**56  # Above this product of its sizes, the strides of a tensor could overflow.
+_MAX_EXTENT = 2**56  # If a tensor's sizes multiply to more than this, its strides could overflow.
 
 
 class CallKey(NamedTuple):
-    """The call that some metadata belongs to. Ranks compare all of it.
+    """Identifies the call that a metadata exchange belongs to. All fields must match across ranks.
 
     Args:
-        name: The name of the operation.
-        arguments: Its options, from ``format_arguments``.
-        tree: The signature of its pytree, if that must be the same on all ranks.
+        name: The operation's name.
+        arguments: The operation's options, as returned by ``format_arguments``.
+        tree: The pytree's signature, if it has to be the same on all ranks.
     """
 
     name: str
@@ -63,7 +64,7 @@ class CallKey(NamedTuple):
 
     @property
     def operation(self) -> str:
-        """The call as it appears in messages."""
+        """The call, formatted for error messages."""
         return format_call(self.name, self.arguments)
 
 
@@ -71,7 +72,7 @@ class CallKey(NamedTuple):
 def all_reduce_max(
     exchange: ExchangeBase, group: Group, call_key: CallKey, array: NDArray[Any]
 ) -> NDArray[Any]:
-    """Return the elementwise maximum of an array over the ranks of a group."""
+    """Return the elementwise maximum of an array across the ranks in a group."""
     exchange._endpoint.communicator.check_ready()
     for plan in _plan_rounds(group.ranks, group.position, call_key):
         for received in _exchange_arrays(exchange, plan, [array] * len(plan.sends)):
@@ -81,7 +82,7 @@ def all_reduce_max(
 
 @lru_cache(maxsize=1024)
 def _plan_rounds(ranks: tuple[int, ...], position: int, call_key: CallKey) -> list[Plan]:
-    """Return the exchanges after which each rank has heard of all others, if only indirectly."""
+    """Plan the rounds that get every rank's data to every other rank, directly or indirectly."""
     plans = []
     for positions in dissemination(position, len(ranks)):
         transfers = tuple(Transfer(ranks[i], tree=call_key.tree) for i in positions)
@@ -115,7 +116,7 @@ def gather_integers(
     Without ``values``, this only checks that the ranks agree on ``call_key``.
     """
     group = group or full_group(exchange.topology, exchange.rank)
-    # Each rank fills in its own row and leaves the others zero, so the maximum has all rows.
+    # Each rank fills in its own row and leaves the rest zero, so taking the max gathers all rows.
     shape = (len(group.ranks), len(values))
     table = np.zeros(shape, dtype=np.int64)
     table[group.position] = values
@@ -131,16 +132,17 @@ def gather_integers(
 def transpose_sizes(
     exchange: ExchangeBase, group: Group, call_key: CallKey, columns: Sequence[Sequence[int]]
 ) -> list[list[int]]:
-    """Send row i of a table of sizes to participant i, and return the columns of what arrives.
+    """Send row i of a table of sizes to group rank i, and return the received table's columns.
 
-    In round k, a row moves by 3**k positions in either direction, or stays. For example, an offset
-    of 5 is -1 - 3 + 9. The peers are thus those of :func:`dissemination`.
+    In round k, each row either stays where it is or moves 3**k positions in one direction or the
+    other. For example, an offset of 5 is reached as -1 - 3 + 9. This means we talk to the same
+    peers as :func:`dissemination`.
 
     Source: Bruck et al. 1997, "Efficient algorithms for all-to-all communications".
     """
     exchange._endpoint.communicator.check_ready()
     size = len(group.ranks)
-    # Wherever a row is, its index in the table tells the offset from its source to its destination.
+    # On every rank along the way, a row's index encodes the offset from source to destination.
     offsets = np.arange(size) - size // 2
     destinations = (group.position + offsets) % size
     table = np.array(columns, dtype=np.int64).T[destinations]
@@ -152,7 +154,7 @@ def transpose_sizes(
         sends = (Transfer(before, 0, tree=call_key.tree), Transfer(after, 1, tree=call_key.tree))
         receives = (Transfer(after, 0, tree=call_key.tree), Transfer(before, 1, tree=call_key.tree))
         plan = Plan(call_key.name, sends, receives, call_key.arguments)
-        digits = (offsets + distance // 2) // distance % 3  # In balanced ternary, where 2 is -1.
+        digits = (offsets + distance // 2) // distance % 3  # Balanced ternary: 2 means -1.
         moves_back = digits == 2
         moves_forward = digits == 1
         arrays = [table[moves_back], table[moves_forward]]
@@ -172,11 +174,11 @@ def transpose_sizes(
 def gather_bytes(
     exchange: ExchangeBase, call_key: CallKey, message: bytes, group: Group | None = None
 ) -> list[bytes]:
-    """Return the message of each rank of a group. Their lengths may differ.
+    """Return the message from every rank in a group. The messages can have different lengths.
 
     Raises:
         ArgumentError: ``message`` is too long.
-        ExchangeError: Another rank has announced a message that is.
+        ExchangeError: Another rank announced a message that's too long.
     """
     group = group or full_group(exchange.topology, exchange.rank)
     operation = call_key.operation
@@ -202,7 +204,7 @@ def gather_bytes(
 def gather_json(
     exchange: ExchangeBase, call_key: CallKey, value: object, kind: object
 ) -> list[Any]:
-    """Return every rank's ``value``, after checking with ``records.parse`` that it's a ``kind``."""
+    """Return every rank's ``value``, validated against ``kind`` with ``records.parse``."""
     values = []
     for rank, message in enumerate(gather_bytes(exchange, call_key, json.dumps(value).encode())):
         what = f"{call_key.operation} {at_rank(exchange)}: the message of rank {rank}"
@@ -212,14 +214,15 @@ def gather_json(
 
 @runs_on_host
 def send_bytes(exchange: ExchangeBase, plan: Plan, messages: Sequence[bytes]) -> list[bytes]:
-    """Send one message per send of a plan, and return one per receive. Lengths may differ.
+    """Send a message for each send in ``plan``, and return one for each receive. Lengths can vary.
 
-    A first exchange carries the length and the beginning of each message. Only the pairs of ranks
-    that have a longer one run a second exchange. A receive without a sender gives ``b""``.
+    The first exchange carries each message's length and its first bytes. A second exchange only
+    happens between pairs of ranks whose message didn't fit. A receive with no sender returns
+    ``b""``.
 
     Raises:
         ArgumentError: A message is too long.
-        ExchangeError: Another rank has announced a message that is.
+        ExchangeError: Another rank announced a message that's too long.
     """
     blocks = []
     for message in messages:
@@ -267,7 +270,7 @@ def send_bytes(exchange: ExchangeBase, plan: Plan, messages: Sequence[bytes]) ->
 def check_allocation(
     exchange: ExchangeBase, operation: str, specs: Sequence[Spec], devices: Sequence[torch.device]
 ) -> None:
-    """Fail the group if other ranks have announced tensors that their devices can never hold."""
+    """Abort the group if the tensors announced by other ranks could never fit on their devices."""
     for spec in specs:
         if not _is_possible_shape(spec.shape):
             problem = f"another rank announced a tensor of the impossible shape {spec.shape[:8]}"
@@ -294,7 +297,7 @@ def reject_metadata(
     problem: str,
     hint: str = "check that all ranks run the same version of this library",
 ) -> CollectivesError:
-    """Fail the other ranks, which go on to send their tensors, and return the error to raise."""
+    """Notify the peers, which would otherwise keep sending, and return the error to raise."""
     error = rank_error(exchange, operation, problem, hint, kind=ExchangeError)
     exchange._endpoint.communicator.connection.report_exit(
         f"raised ExchangeError: {error}", outcome="failed"
@@ -334,7 +337,7 @@ def _check_announced_length(exchange: ExchangeBase, operation: str, length: int)
 
 
 def _to_array(message: bytes) -> NDArray[np.uint8]:
-    return np.frombuffer(bytearray(message), dtype=np.uint8)  # torch wants a writable buffer.
+    return np.frombuffer(bytearray(message), dtype=np.uint8)  # PyTorch needs a writable buffer.
 
 
 def _exchange_arrays(
@@ -343,7 +346,7 @@ def _exchange_arrays(
     arrays: Sequence[NDArray[Any]],
     like: Sequence[NDArray[Any]] | None = None,
 ) -> list[NDArray[Any]]:
-    """Send one array per send of a plan, and return arrays that resemble ``like`` or ``arrays``."""
+    """Run ``plan`` on NumPy arrays. The results match ``like``, which defaults to ``arrays``."""
     endpoint = exchange._endpoint
     with disable_transforms():
         tensors = list(map(torch.from_numpy, arrays))

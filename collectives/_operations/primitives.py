@@ -1,17 +1,18 @@
 """Provides the basic exchanges that collective algorithms use for the tensors on one device.
 
-Participants are addressed by their position in the group. The names below follow one convention.
-If the pytree ``(a, b)`` with 3 and 4 rows is split between two participants, then::
+Ranks are addressed by their position in the group. The code follows a naming convention that's
+easiest to show by example. If the pytree ``(a, b)``, with 3 and 4 rows, is split between two
+ranks::
 
     leaves  = [a, b]                              one tensor for each leaf of the pytree
-    lengths = [[2, 1], [2, 2]]                    for each leaf, the rows of each participant
-    chunks  = [[a[:2], b[:2]], [a[2:], b[2:]]]    for each participant, its leaves
+    lengths = [[2, 1], [2, 2]]                    for each leaf, each rank's number of rows
+    chunks  = [[a[:2], b[:2]], [a[2:], b[2:]]]    for each rank, its leaves
 
-``blocks`` are received leaves, nested like ``chunks``. ``expected`` holds the specs of what
-arrives.
+``blocks`` are the received leaves, nested like ``chunks``. ``expected`` contains the specs of the
+incoming tensors.
 
-An algorithm starts its last exchange, and returns a ``WaitFn``: a function that waits for it and
-gives the results. Unless the call is asynchronous, that exchange is already complete.
+An algorithm starts its last exchange and returns a ``WaitFn``, which is a function that waits for
+that exchange and returns the results. For a synchronous call, the exchange is already complete.
 """
 
 from __future__ import annotations
@@ -48,13 +49,13 @@ class Primitives:
 
     Args:
         endpoint: The endpoint of the Exchange to communicate over.
-        group: The participants.
-        call_key: The call, which the ranks compare in every exchange.
+        group: The participating ranks.
+        call_key: Identifies the call. The ranks compare it in every exchange.
         leaf_indices: The index of each leaf among the tensors of the pytree.
-        device: The device of these leaves.
-        leaves: The leaves as the user passed them, which error messages describe.
-        is_async: Whether an exchange returns before its results have arrived.
-        on_device_backend: Whether the leaves travel over NCCL or its like.
+        device: The device that these leaves are on.
+        leaves: The leaves as the user passed them, for use in error messages.
+        is_async: Whether exchanges return before their results have arrived.
+        on_device_backend: Whether the leaves are sent over NCCL or a similar backend.
     """
 
     def __init__(
@@ -79,7 +80,7 @@ class Primitives:
         self.position = group.position
 
         is_compiling = torch.compiler.is_compiling()
-        # The plans of a compiled graph are constants, which cannot hold dynamic shapes.
+        # In a compiled graph, plans are constants and can't contain dynamic shapes.
         self._inputs: tuple[Spec, ...] = ()
         if not is_compiling:
             self._inputs = tuple(specs_of(leaves))
@@ -103,9 +104,10 @@ class Primitives:
         send_lengths: Lengths = (),
         receive_lengths: Lengths = (),
     ) -> WaitFn[Leaves]:
-        """Run a collective of the backend on each leaf.
+        """Run one of the backend's own collectives on each leaf.
 
-        The lengths are the ``splits`` of the inputs and of the results (see :class:`Transfer`).
+        ``send_lengths`` and ``receive_lengths`` become the ``splits`` of the inputs and the
+        results, respectively (see :class:`Transfer`).
         """
         peer = self._group.ranks[root]
         tree = self._call_key.tree
@@ -122,21 +124,23 @@ class Primitives:
     def direct(
         self, chunks: Chunks, expected: ChunkSpecs, *, are_split: bool = False
     ) -> WaitFn[Chunks]:
-        """Send ``chunks[i]`` to participant i, and return the leaves received from each.
+        """Send ``chunks[i]`` to group rank i, and return the leaves received from each rank.
 
-        The local chunk may arrive as an alias, so the caller must concatenate or reduce it.
-        So may its gradient if the chunks ``are_split`` from a tensor, whose backward concatenates.
-        The backward of replicas would pass an alias on if the gradients of all peers are absent.
+        The local chunk may be returned without a copy, so the caller must concatenate or reduce it.
+        If the chunks were split from one tensor (``are_split``), its gradient can skip the copy as
+        well, because the split's backward concatenates. That isn't safe for replicated chunks: if
+        every peer's gradient is ``None``, their backward would pass the alias straight through.
         """
         outgoing = list(enumerate(chunks))
         incoming = list(enumerate(expected))
-        # Before a later wait, the input could change. The sum of a single chunk is that chunk.
+        # Don't alias if async, since the input could change before the wait. Don't alias with a
+        # single rank either, since summing one chunk doesn't copy it.
         if self.is_async or self.size == 1:
             return self.send(outgoing, incoming)
         return self.send(outgoing, incoming, aliased_passes=2 if are_split else 1)
 
     def ring_step(self, leaves: Leaves, expected: Specs) -> Leaves:
-        """Send to the next participant, and receive from the previous one."""
+        """Send to the next rank in the group and receive from the previous one."""
         outgoing = [(self.position + 1, leaves)]
         incoming = [(self.position - 1, expected)]
         (received,) = self.send(outgoing, incoming)()
@@ -145,7 +149,7 @@ class Primitives:
     def to_root(
         self, root: int, leaves: Leaves, expected: ChunkSpecs, non_root_specs: Specs
     ) -> Chunks:
-        """Send to ``root``. Return each participant's leaves there, and zeros on other ranks."""
+        """Send to ``root``, which gets every rank's leaves. The other ranks get zeros."""
         outgoing = [(root, leaves)]
         incoming: Sequence[tuple[int | None, Specs]] = (
             [(None, non_root_specs)] if non_root_specs else []
@@ -155,9 +159,10 @@ class Primitives:
         return self.send(outgoing, incoming)()
 
     def from_root(self, root: int, chunks: Chunks) -> Leaves:
-        """Send ``chunks[i]`` from ``root`` to participant i, and return this rank's chunk."""
+        """Send ``chunks[i]`` from ``root`` to group rank i, and return this rank's chunk."""
         local = chunks[self.position]
-        # The others send their placeholder to nobody, to keep it in the graph for DDP and FSDP.
+        # Other ranks make a dummy send, which keeps their placeholder in the graph for DDP and
+        # FSDP.
         outgoing: Sequence[tuple[int | None, Leaves]] = [(None, local)]
         if self.position == root:
             outgoing = list(enumerate(chunks))
@@ -244,11 +249,11 @@ def _transfers(
     leaves: tuple[int, ...],
     tree: str,
 ) -> tuple[Transfer, ...]:
-    """Return one transfer per leaf to each of the ``others`` or, in direction -1, from each."""
+    """Return one transfer per leaf to each of ``others`` (or from each, if ``direction`` is -1)."""
     transfers: list[Transfer] = []
     for other in others:
         peer = None
-        channel = 0  # This is the distance from sender to receiver, which both ends can compute.
+        channel = 0  # The distance from sender to receiver, which both ends can compute.
         if other is not None:
             peer = ranks[other % len(ranks)]
             channel = direction * (other - position) % len(ranks)
@@ -257,7 +262,7 @@ def _transfers(
 
 
 def completed(results: Leaves) -> WaitFn[Leaves]:
-    """Return the ``WaitFn`` of results that have already arrived."""
+    """Wrap results that have already arrived in a ``WaitFn``."""
     return lambda: results
 
 
@@ -267,18 +272,19 @@ def specs_of(leaves: Leaves) -> Specs:
 
 
 def resized(x: Tensor | Spec, dim: int, length: int) -> Spec:
-    """Return the spec of ``x`` with another size in one dimension."""
+    """Return the spec of ``x`` with the size of ``dim`` changed to ``length``."""
     shape = list(x.shape)
-    shape[operator.index(dim)] = length  # In torch 2.8, Dynamo cannot assign at a symbolic index.
+    shape[operator.index(dim)] = length  # Dynamo can't assign to a symbolic index in torch 2.8.
     return Spec(tuple(shape), x.dtype)
 
 
 def all_equal(values: Sequence[object]) -> bool:
     """Return whether all values are equal. Unlike a set, this works with symbolic sizes."""
     if not torch.compiler.is_compiling():
-        return values[1:] == values[:-1]  # A generator would take a Python call per value.
+        return values[1:] == values[:-1]  # A generator would cost one Python call per value.
     are_equal = True
     for value in values:
-        # With a short circuit, each position of the first difference would need its own graph.
+        # Don't short-circuit, or we'd compile a separate graph for each place the values can first
+        # differ.
         are_equal = are_equal & (value == values[0])
     return are_equal

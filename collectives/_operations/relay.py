@@ -1,14 +1,15 @@
 """Gathers tensors by relaying them, so that each rank only talks to a logarithmic number of peers.
 
-A direct gather would connect every rank to every receiver, and those connections stay open. We use
-the peers from ``dissemination.py`` instead, which any collective has already connected. In round k,
-a rank receives from the two ranks at a distance of 3**k. With 9 ranks, rank 4 receives::
+A direct gather would connect every rank to every receiver, and those connections stay open.
+Instead, we use the peers from ``dissemination.py``, which any earlier collective has already
+connected. In round k, a rank receives from the two ranks that are 3**k away. For example, with 9
+ranks, rank 4 receives::
 
     round 0    block 3 from rank 3           block 5 from rank 5
     round 1    blocks 0, 1, 2 from rank 1    blocks 6, 7, 8 from rank 7
 
-A rank never receives a block twice. With ``dst``, a block only follows its path to that rank, and
-no other rank receives more than half of the blocks.
+A rank never receives the same block twice. If ``dst`` is given, each block is only relayed along
+its path to that rank, and no other rank receives more than half of the blocks.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ if TYPE_CHECKING:
 def relay_gather(exchange: ExchangeBase, name: str, x: Tensor, dst: int | None) -> Tensor:
     """Concatenate every rank's ``x`` along dim 0. Call this under ``no_grad``.
 
-    With ``dst``, the other ranks get an empty tensor.
+    If ``dst`` is given, only that rank gets the result, and the others get an empty tensor.
     """
     rank = exchange.rank
     size = exchange.size
@@ -40,7 +41,7 @@ def relay_gather(exchange: ExchangeBase, name: str, x: Tensor, dst: int | None) 
     blocks = {rank: x}
     distance = 1
     while distance < size:
-        # The channel of a transfer is the rank that its block came from.
+        # Each transfer's channel is the rank that its block originally came from.
         sends = []
         receives = []
         for step in (-distance, distance):

@@ -1,7 +1,8 @@
-"""The adapters, for a project whose own ``adapters`` hides ours.
+"""Re-exports the adapters, for projects that have their own ``adapters`` module shadowing ours.
 
-``from collectives.adapters import LightningAdapter`` works in every project. So do the strategy
-and the callbacks of a Trainer. Fabric's strategy is in ``collectives.adapters.fabric``.
+``from collectives.adapters import LightningAdapter`` works in any project. You can import the
+Trainer's strategy and callbacks the same way. The Fabric strategy is in
+``collectives.adapters.fabric``.
 """
 
 import sys
@@ -10,17 +11,17 @@ from typing import TYPE_CHECKING
 from .._utils.name_clash import ADAPTERS, find_name_clash
 
 if TYPE_CHECKING or find_name_clash() is None:
-    from adapters import fabric, lightning, raw_ddp  # noqa: F401 - A package has these too.
+    from adapters import fabric, lightning, raw_ddp  # noqa: F401 - Expose them as submodules.
     from adapters.fabric import FabricAdapter
     from adapters.lightning import LightningAdapter
     from adapters.raw_ddp import RawDDPAdapter
 
-    # A pickle from a project that hides the package names its modules by this path.
+    # Pickles created in a project that shadows ``adapters`` refer to its modules by these names.
     for _name, _module in list(sys.modules.items()):
         if _name.startswith("adapters."):
             sys.modules[f"collectives.{_name}"] = _module
 else:
-    __path__ = [str(ADAPTERS)]  # This module becomes a package with the files of that directory.
+    __path__ = [str(ADAPTERS)]  # Load this package's submodules from our adapters directory.
     from collectives.adapters import lightning
     from collectives.adapters.fabric import FabricAdapter
     from collectives.adapters.lightning import LightningAdapter

@@ -1,2 +1,2 @@
-# For type checkers. At run time, __init__.py makes this name lead to the adapter's module.
+# Stub for type checkers. At runtime, __init__.py maps this name to the real adapter module.
 from adapters.lightning import *  # noqa: F403

@@ -1,10 +1,10 @@
 """Topologies: immutable, hashable descriptions of which ranks are neighbors.
 
-``Ring`` and ``Mesh`` arrange ranks on a grid, ``Graph`` connects them by arbitrary directed edges,
-and ``Schedule`` provides a different graph at each step. None of them depends on torch.
+``Ring`` and ``Mesh`` arrange ranks on a grid, ``Graph`` connects them with arbitrary directed
+edges, and ``Schedule`` provides a different graph at each step. None of them depend on PyTorch.
 
-A rank is a position in the topology, which may differ from the global rank. The right neighbor is
-rank + 1, and a positive offset along an axis increases the coordinate.
+Here, a rank is a position in the topology, which may differ from the global rank. The right
+neighbor is rank + 1, and a positive offset along an axis moves toward higher coordinates.
 
     >>> Ring(4).right(3), Ring(4).left(0), Ring(4, periodic=False).right(3)
     (0, 3, None)

@@ -14,13 +14,13 @@ if TYPE_CHECKING:
     from .mesh import Cartesian
 
 
-@dataclass(frozen=True)  # In torch 2.9, Dynamo cannot trace the properties of a NamedTuple.
+@dataclass(frozen=True)  # Not a NamedTuple, whose properties Dynamo can't trace in torch 2.9.
 class Group:
-    """The ranks along some axes of a mesh, or all ranks of any topology, as one of them sees it.
+    """One rank's view of the ranks along some mesh axes, or of all ranks in any topology.
 
     Args:
         topology: The topology that the ranks belong to.
-        axes: The indices of the axes in ascending order. It is empty for the whole topology.
+        axes: The axis indices in ascending order, or empty if the group is the entire topology.
         ranks: The ranks in row-major order.
         position: The index of this rank in ``ranks``.
 
@@ -37,7 +37,7 @@ class Group:
 
     @property
     def mesh(self) -> Cartesian:
-        """The topology of a group that has axes."""
+        """The topology as a mesh. Only valid if the group has axes."""
         return cast("Cartesian", self.topology)
 
     @property
@@ -47,13 +47,13 @@ class Group:
 
     @property
     def axis_name(self) -> str:
-        """The name of the axis of a group that has only one."""
+        """The name of the group's axis. Only valid if there's exactly one."""
         (axis,) = self.axes
         return self.mesh.axes[axis]
 
     @property
     def periodic(self) -> bool:
-        """Whether the axis of a group that has only one wraps around."""
+        """Whether the group's axis wraps around. Only valid if there's exactly one."""
         (axis,) = self.axes
         return self.mesh.periodic_axes[axis]
 
@@ -69,18 +69,18 @@ def group_along(
     axes: Iterable[str | int | None],
     operation: str = "group_along",
 ) -> Group:
-    """Return the ranks whose coordinates differ from those of ``rank`` only along ``axes``.
+    """Return the ranks that have the same coordinates as ``rank``, except along ``axes``.
 
-    An axis is a name or an index, and ``None`` means the only one.
+    Each axis can be a name, an index, or ``None`` if the mesh has only one axis.
 
     Raises:
-        TopologyError: An axis does not exist. The message names ``operation``.
+        TopologyError: An axis doesn't exist. The error message includes ``operation``.
     """
     indices = sorted([index_of_axis(topology, axis, operation) for axis in axes])
     mesh = cast("Cartesian", topology)
     ranks = [rank]
-    # Each axis replaces every rank by its line along that axis. For rank 4 of a 2 x 3 mesh, the
-    # first axis gives [1, 4], and the second one then gives [0, 1, 2, 3, 4, 5].
+    # For each axis, expand every rank found so far into the full line of ranks along that axis. For
+    # rank 4 in a 2 x 3 mesh, the first axis gives [1, 4], and the second gives [0, 1, 2, 3, 4, 5].
     for index in indices:
         lines: list[int] = []
         for member in ranks:
@@ -91,6 +91,6 @@ def group_along(
 
 
 def full_group(topology: Topology, rank: int) -> Group:
-    """Return all ranks of a topology, which need not have axes."""
+    """Return a group of all ranks in a topology. The topology doesn't need to have axes."""
     ranks = tuple(range(topology.size))
     return Group(topology, axes=(), ranks=ranks, position=rank)

@@ -1,4 +1,4 @@
-"""Plotting of topologies. matplotlib is imported on first use."""
+"""Plots topologies. matplotlib is only imported on first use."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 _DARK = "#22384f"
 _GRAY = "#5c6b7a"
-_MARGIN = 0.8  # The space around the ranks of a panel. Adjacent ranks are one unit apart.
+_MARGIN = 0.8  # Padding around the ranks in a panel, in units of the spacing between ranks.
 _POINTS_PER_INCH = 72
 
 
@@ -25,7 +25,7 @@ class Point(NamedTuple):
 
 
 def import_pyplot() -> ModuleType:
-    """Return ``matplotlib.pyplot``, or raise a ContextError that says what to install."""
+    """Return ``matplotlib.pyplot``, or raise a ContextError that explains how to install it."""
     try:
         from matplotlib import pyplot
     except ImportError as error:
@@ -43,7 +43,7 @@ def plot_edges(
     columns: int | None,
     ax: Axes | None,
 ) -> Axes:
-    """Draw each set of edges in its own panel, on a grid or, without ``columns``, on a circle."""
+    """Draw each set of edges in its own panel, as a grid if ``columns`` is set or else a circle."""
     pyplot = import_pyplot()
     positions = _place_ranks(size, columns)
     xs, ys = zip(*positions, strict=True)
@@ -75,7 +75,7 @@ def plot_edges(
 
 
 def _place_ranks(size: int, columns: int | None) -> list[Point]:
-    """Return the position of each rank, on a grid or, without ``columns``, on a circle."""
+    """Return each rank's position: on a grid if ``columns`` is set, and otherwise on a circle."""
     positions = []
     if columns is not None:
         for rank in range(size):
@@ -94,7 +94,7 @@ def _place_ranks(size: int, columns: int | None) -> list[Point]:
 
 
 def _figure_size(width: float, height: float) -> tuple[float, float]:
-    """Return the size in inches of a figure for a drawing of so many units, and its title."""
+    """Return the figure size in inches for a ``width`` x ``height`` drawing plus its title."""
     longer_side = max(width, height)
     inches_per_unit = min(0.8, 12 / longer_side)
     figure_width = max(3.2, width * inches_per_unit)
@@ -103,7 +103,7 @@ def _figure_size(width: float, height: float) -> tuple[float, float]:
 
 
 def _rank_diameter(ax: Axes, width: float, height: float) -> float:
-    """Return the diameter in points of the disc of a rank, such that the discs do not touch."""
+    """Return the diameter of a rank's marker in points, small enough that markers don't touch."""
     bounds = ax.get_window_extent()
     pixels_per_unit = min(bounds.width / width, bounds.height / height)
     points_per_unit = _POINTS_PER_INCH / ax.figure.dpi * pixels_per_unit
@@ -139,7 +139,7 @@ def _draw_edges(
         if source == destination:
             loop = ax.annotate("↻", start, (0, radius), textcoords="offset points")
             loop.set(color=_GRAY, ha="center", size=diameter)
-        elif wraps_around:  # The arrow leaves the grid, and ends in a label.
+        elif wraps_around:  # Draw a short arrow pointing off the grid, labeled with the peer.
             outside = _step_away(start, end)
             ax.annotate("", outside, start, arrowprops=wraparound)
             label = ax.text(outside.x, outside.y, str(destination))
@@ -151,7 +151,7 @@ def _draw_edges(
 
 
 def _step_away(start: Point, other: Point) -> Point:
-    """Return the point that is 0.6 units from ``start``, on the side opposite to ``other``."""
+    """Return the point 0.6 units from ``start``, in the direction away from ``other``."""
     distance = math.dist(start, other)
     x = start.x - 0.6 * (other.x - start.x) / distance
     y = start.y - 0.6 * (other.y - start.y) / distance

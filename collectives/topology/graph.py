@@ -1,4 +1,4 @@
-"""The base class of all topologies, and ``Graph``, to which each of them converts."""
+"""Defines the ``Topology`` base class, and ``Graph``, which rings and meshes convert to."""
 
 from __future__ import annotations
 
@@ -30,10 +30,10 @@ WEIGHT_TOLERANCE = 1e-9  # The tolerance for weights that must sum to 1.
 
 @dataclass(frozen=True, slots=True)
 class Topology(ABC):
-    """A set of ranks and their neighbor relations.
+    """Describes a set of ranks and which of them are neighbors.
 
-    The ``repr`` is a valid Python expression. Ranks compare it to verify that they use the same
-    topology.
+    A topology's ``repr`` is a valid Python expression. Ranks compare their reprs to verify that
+    they're using the same topology.
 
     Args:
         size: The number of ranks, which are numbered from 0 to ``size - 1``.
@@ -46,7 +46,7 @@ class Topology(ABC):
         """Return the topology as a graph with an edge from each rank to each of its neighbors."""
 
     def mixing_matrix(self) -> NDArray[np.float64]:
-        """Return the matrix ``W`` of one averaging step, ``x[i] = sum_j W[i, j] * x[j]``.
+        """Return the matrix ``W`` for one averaging step, ``x[i] = sum_j W[i, j] * x[j]``.
 
         Its shape is ``(size, size)``.
         """
@@ -60,7 +60,7 @@ class Topology(ABC):
     def is_doubly_stochastic(self) -> bool:
         """Return whether the mixing matrix is nonnegative and its rows and columns sum to 1.
 
-        Averaging with such a matrix preserves the mean over ranks.
+        If so, averaging preserves the mean across ranks.
         """
         matrix = self.mixing_matrix()
         is_nonnegative = bool(matrix.min() >= 0)
@@ -69,9 +69,9 @@ class Topology(ABC):
     def spectral_gap(self) -> float:
         """Return 1 minus the second largest eigenvalue magnitude of the mixing matrix.
 
-        Asymptotically, each averaging step (each period of a ``Schedule``) multiplies the distance
-        from consensus by ``1 - gap``. With a gap of 0, as in a disconnected graph, the ranks do not
-        converge.
+        Asymptotically, each averaging step (or each period, for a ``Schedule``) multiplies the
+        distance from consensus by ``1 - gap``. If the gap is 0, e.g. in a disconnected graph, the
+        ranks won't converge.
 
         Raises:
             TopologyError: Neither the rows nor the columns of the mixing matrix sum to 1.
@@ -90,13 +90,13 @@ class Topology(ABC):
             magnitudes = np.abs(np.linalg.eigvals(matrix))
         magnitudes.sort()
         second_largest = float(magnitudes[-2])
-        gap = round(1 - second_largest, 12)  # Rounding makes a zero gap exact.
+        gap = round(1 - second_largest, 12)  # Round so that a zero gap comes out as exactly 0.
         return gap + 0.0  # This turns -0.0 into 0.0.
 
     def to_networkx(self) -> MultiDiGraph[int]:
         """Convert the topology to a ``networkx.MultiDiGraph``. Requires networkx.
 
-        Each edge has its index as its key and a ``weight`` attribute. Each node has a
+        Each edge is keyed by its index and has a ``weight`` attribute. Each node has a
         ``self_weight`` attribute.
         """
         import networkx
@@ -113,8 +113,9 @@ class Topology(ABC):
     def plot(self, ax: Axes | None = None) -> Axes:
         """Draw the ranks and the edges between them. Requires matplotlib.
 
-        A 2-D mesh is drawn as a grid whose first axis points down, with wraparound neighbors
-        labeled in gray. Other topologies are drawn on a circle, one per step for a ``Schedule``.
+        A 2-D mesh is drawn as a grid with its first axis pointing down and wraparound neighbors
+        labeled in gray. Other topologies are drawn as a circle. A ``Schedule`` gets one circle per
+        step.
 
         Args:
             ax: The axes to draw on. By default, a new figure is created.
@@ -171,7 +172,7 @@ def check_int(
 
 def check_sequence(operation: str, name: str, values: Iterable[T]) -> tuple[T, ...]:
     """Return ``values`` as a tuple, or raise if it is a string, a set, a mapping or a scalar."""
-    if not isinstance(values, (str, Set, Mapping)):  # In torch 2.9, Dynamo cannot trace a union.
+    if not isinstance(values, (str, Set, Mapping)):  # Dynamo can't trace a union in torch 2.9.
         try:
             return tuple(values)
         except TypeError:  # The value is not iterable.
@@ -193,8 +194,9 @@ class Graph(Topology):
 
     Edges are identified by their position in the list, so all ranks must use the same order.
 
-    In one averaging step, a rank computes ``self_weights[rank]`` times its own value plus the
-    weighted sum of the values on its incoming edges. An unweighted graph averages them uniformly.
+    In each averaging step, a rank multiplies its own value by ``self_weights[rank]`` and adds the
+    weighted sum of the values on its incoming edges. In an unweighted graph, all of these values
+    get equal weight.
 
     For standard graphs such as stars, grids and hypercubes, see :meth:`from_networkx`.
 
@@ -259,7 +261,7 @@ class Graph(Topology):
             if self_weights is None:
                 self_weights = _default_self_weights(size, edges, weights)
             self_weights = tuple(self_weights)
-        # The dataclass is frozen, so plain assignments would raise.
+        # The dataclass is frozen, so normal assignment would raise an error.
         object.__setattr__(self, "size", size)
         object.__setattr__(self, "edges", edges)
         object.__setattr__(self, "weights", weights)
@@ -294,10 +296,11 @@ class Graph(Topology):
         Args:
             network: The graph. Each undirected edge becomes two directed edges. Edges are sorted,
                 so their insertion order does not matter.
-            weight: The edge attribute that holds the weight, or ``None`` for an unweighted graph.
+            weight: The name of the edge attribute to use as the weight, or ``None`` for an
+                unweighted graph.
 
         Raises:
-            TopologyError: A node is not a valid rank, or an edge lacks the weight attribute.
+            TopologyError: A node isn't a valid rank, or an edge is missing the weight attribute.
 
         Example:
             >>> import networkx
@@ -361,12 +364,13 @@ class Graph(Topology):
     def all_weights(self) -> tuple[Weights, Weights]:
         """Return the edge weights and the self-weights.
 
-        In an unweighted graph, a rank gives ``1 / (in_degree + 1)`` to itself and to each source.
+        In an unweighted graph, a rank gives a weight of ``1 / (in_degree + 1)`` to itself and to
+        each source.
         """
         if self.weights is not None and self.self_weights is not None:
             return self.weights, self.self_weights
         degrees = self._in_degrees()
-        # A rank averages the values of its sources and its own.
+        # Each rank averages its own value with one value per source.
         value_counts = [degrees[rank] + 1 for rank in range(self.size)]
         self_weights = tuple(1 / count for count in value_counts)
         weights = tuple(self_weights[destination] for _, destination in self.edges)
@@ -385,7 +389,7 @@ class Graph(Topology):
     def metropolis(self) -> Graph:
         """Return the graph with Metropolis weights, ``1 / (1 + max(degree[i], degree[j]))``.
 
-        Averaging with these weights preserves the mean over ranks.
+        Averaging with these weights preserves the mean across ranks.
 
         Raises:
             TopologyError: An edge has no reverse edge.
@@ -409,7 +413,7 @@ class Graph(Topology):
         return make_graph(self.size, self.edges, weights)
 
     def __hash__(self) -> int:
-        # Graphs are cache keys and may have thousands of edges, so only a prefix is hashed.
+        # Graphs are used as cache keys and can have thousands of edges, so only hash the first few.
         first_edges = self.edges[:8]
         return hash((self.size, len(self.edges), first_edges))
 
@@ -450,7 +454,7 @@ def shifted_edges(size: int, hop: int) -> list[tuple[int, int]]:
 
 
 def _circulant(size: int, hops: Iterable[int], name: str) -> Graph:
-    """Return the uniformly weighted graph in which every rank sends over each of the hops."""
+    """Return a uniformly weighted graph where every rank sends to ``rank + hop`` for each hop."""
     edges = []
     for hop in hops:
         edges += shifted_edges(size, hop)
@@ -487,7 +491,7 @@ def _check_weights(name: str, values: Sequence[SupportsFloat], count: int) -> We
 
 
 def _default_self_weights(size: int, edges: Edges, weights: Weights) -> Weights:
-    """Return 1 minus the sum of the incoming weights of each rank."""
+    """Return each rank's default self-weight: 1 minus the sum of its incoming weights."""
     incoming: list[list[float]] = [[] for _ in range(size)]
     for (_, destination), weight in zip(edges, weights, strict=True):
         incoming[destination].append(weight)

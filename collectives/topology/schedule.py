@@ -38,7 +38,7 @@ class Schedule(Topology):
         ([0.25, 0.25, 0.25, 0.25], 1.0)
     """
 
-    graphs: tuple[Graph, ...]  # The graphs of one period.
+    graphs: tuple[Graph, ...]  # One graph for each step in a period.
     _short_repr: str = field(default="", init=False, compare=False)
 
     __iter__ = None  # Otherwise, iteration would call __getitem__ forever.
@@ -73,10 +73,10 @@ class Schedule(Topology):
 
     @staticmethod
     def one_peer_exponential(size: SupportsIndex) -> Schedule:
-        """Return the schedule in which each rank sends to rank + 1, then + 2, then + 4, ...
+        """Return a schedule where each rank sends to rank + 1, then rank + 2, rank + 4 and so on.
 
-        Each rank averages its value with the one it receives. If ``size`` is a power of two, all
-        ranks hold the exact mean after ``log2(size)`` steps.
+        Each rank averages its own value with the one it receives. If ``size`` is a power of two,
+        every rank has the exact mean after ``log2(size)`` steps.
 
         Source: Assran et al., "Stochastic Gradient Push", 2019; Ying et al., 2021.
         """
@@ -86,7 +86,7 @@ class Schedule(Topology):
         for hop in powers_of_two(size):
             edges = shifted_edges(size, hop)
             graphs.append(make_graph(size, edges, weights=halves, self_weights=halves))
-        if size == 1:  # A single rank has no peer, but a period needs a step.
+        if size == 1:  # A single rank has no peers, but a schedule needs at least one step.
             graphs.append(Graph(size, edges=(), weights=()))
         schedule = Schedule(size, graphs=tuple(graphs))
         object.__setattr__(schedule, "_short_repr", f"Schedule.one_peer_exponential({size})")
@@ -94,7 +94,7 @@ class Schedule(Topology):
 
     @property
     def period(self) -> int:
-        """The number of steps after which the schedule repeats, which is at least 1."""
+        """The number of steps before the schedule repeats. Always at least 1."""
         return len(self.graphs)
 
     def __getitem__(self, step: SupportsIndex) -> Graph:
@@ -122,7 +122,7 @@ class Schedule(Topology):
         return list(self.graphs)
 
     def __hash__(self) -> int:
-        # Schedules are cache keys in every step and may be long, so only one graph is hashed.
+        # Schedules can be long and are used as cache keys on every step, so only hash one graph.
         return hash((self.size, self.graphs[0]))
 
     def __repr__(self) -> str:

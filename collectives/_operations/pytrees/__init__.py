@@ -3,9 +3,9 @@
 ``flatten``    flattens a pytree into tensors and Python values
 ``discovery``  describes a pytree to a rank that doesn't know its structure or shapes
 ``send``       sends pytrees along a plan
-``pending``    implements ``Pending``, the handle of an asynchronous exchange
+``pending``    implements ``Pending``, the handle for an asynchronous exchange
 
-An exchange carries tensors of known shapes on one device. ``send`` therefore sends a pytree in
-three stages: metadata (using ``_operations/host_values.py``), CPU tensors, and accelerator tensors.
-``_operations/collective_call.py`` does the same for the collectives.
+A single exchange can only carry tensors that have known shapes and are on one device. ``send``
+therefore sends a pytree in three stages: metadata (using ``_operations/host_values.py``), CPU
+tensors, and accelerator tensors. ``_operations/collective_call.py`` does the same for collectives.
 """

@@ -1,16 +1,18 @@
 """Flattens pytrees in an order that is the same on every rank.
 
-The leaves of a pytree are tensors and *values*. A value is a bool, an int, a float, a string, or a
-sequence whose items count as rows, so that their number may differ between ranks. Such a sequence
-is a list of plain data, or a tuple of strings, which ``default_collate`` creates. Plain data is a
-scalar, ``None``, or a list, tuple or dict of plain data. A NumPy array of numbers travels as a CPU
-tensor, and becomes an array again when the pytree is rebuilt. A ``Path`` counts as a string.
+A pytree's leaves are tensors and *values*. A value is a bool, an int, a float, a string, or a
+sequence of *rows* (one item per sample), whose length can differ across ranks. A sequence of rows
+is either a list of plain data or a tuple of strings, which is what ``default_collate`` produces.
+Plain data means a scalar, ``None``, or a list, tuple or dict of plain data. A numeric NumPy array
+is sent as a CPU tensor and converted back when the pytree is rebuilt. A ``Path`` counts as a
+string.
 
-Containers come from the registry of ``torch.utils._pytree``, so any class registered there can be
-exchanged. Unlike ``tree_flatten``, this module also accepts unregistered dataclasses and container
-subclasses, treats ``None`` as an empty subtree, and visits dictionaries in sorted key order, so
-that ranks may insert their keys in different orders. A receiver rebuilds a container with its
-own static data, so that data is either part of the signature, which ranks compare, or refused.
+Containers are looked up in the ``torch.utils._pytree`` registry, so any class registered there can
+be exchanged. Unlike ``tree_flatten``, this module also accepts unregistered dataclasses and
+container subclasses, and treats ``None`` as an empty subtree. It visits dicts in sorted key order,
+so the insertion order can differ across ranks. A receiver rebuilds each container using its own
+static data, so we include that data in the signature that the ranks compare, and reject the
+container if we can't.
 
 For example, ``{"x": a, "name": "cat", "box": (b, None)}`` has the tensors ``[b, a]``, the values
 ``["cat"]``, and the signature ``dict('box': tuple(*, None), 'name': value, 'x': *)``.
@@ -46,7 +48,7 @@ _DYNAMO_LISTS_ATTRIBUTES = torch.__version__ >= "2.13"
 _PATH_TYPE = type(Path())  # PosixPath or WindowsPath
 _NUMPY_SCALARS = (np.bool_, np.integer, np.float16, np.float32, np.float64, np.str_)
 _STATIC_SCALARS = (str, bytes, int, float, np.generic, Enum, torch.dtype, Path)
-# These only describe how an object was created: by Block[int](...), or as a BatchFeature.
+# Attributes that only record how an object was created, via Block[int](...) or as a BatchFeature.
 _IGNORED_ATTRIBUTES = ("__orig_class__", "skip_tensor_conversion")
 # State dict metadata that only applies to the rank that wrote it: which shard of the model that
 # rank has, and whether it loaded the state dict with assign=True.
@@ -72,12 +74,13 @@ class TreeSpec(NamedTuple):
     """The structure of a pytree. Two pytrees match if their signatures are equal.
 
     Args:
-        signature: The container types, keys and static data, independent of key order, as in
-            ``dict('name': value, 'x': *)``. It is empty for a single tensor.
+        signature: The container types, keys and static data, independent of key order, e.g.
+            ``dict('name': value, 'x': *)``. Empty for a single tensor.
         num_tensors: The number of tensors.
         num_values: The number of values.
-        build: Creates the root container from its children. ``None`` for a leaf or ``None``.
-        children: The position and spec of each child, in the order in which they are sent.
+        build: Creates the root container from its children. ``None`` if the pytree is just a leaf
+            or ``None``.
+        children: The position and spec of each child, in the order they're sent.
     """
 
     signature: str
@@ -91,7 +94,7 @@ _TENSOR_SPEC = TreeSpec("", num_tensors=1)
 
 
 class FlatTree(NamedTuple):
-    """The leaves of a pytree and its structure."""
+    """A pytree's leaves and structure."""
 
     tensors: list[Tensor]
     values: list[Value]
@@ -99,9 +102,10 @@ class FlatTree(NamedTuple):
 
 
 class Container(NamedTuple):
-    """A container: its children, their keys if it has any, its static data, and its builder.
+    """A container's children, their keys (if any), its static data, and a function to rebuild it.
 
-    ``unsendable`` names what the builder would lose, or take from the receiver unchecked.
+    ``unsendable`` lists anything that would be lost in rebuilding, or that would be taken from the
+    receiver's copy without checking that it matches the sender's.
     """
 
     children: list[Any]
@@ -112,10 +116,10 @@ class Container(NamedTuple):
 
 
 def flatten(tree: object, where: Ranked, operation: str) -> FlatTree:
-    """Return the leaves and the structure of a pytree.
+    """Return a pytree's leaves and structure.
 
     Raises:
-        ArgumentError: If a leaf is neither a tensor nor a value. The message gives its path.
+        ArgumentError: If a leaf is neither a tensor nor a value. The message includes its path.
     """
     tensors: list[Tensor] = []
     values: list[Value] = []
@@ -124,14 +128,14 @@ def flatten(tree: object, where: Ranked, operation: str) -> FlatTree:
 
 
 def unflatten(spec: TreeSpec, tensors: Iterable[Tensor], values: Iterable[object] = ()) -> Any:
-    """Build a pytree. From iterators, this consumes only as many leaves as the pytree has."""
+    """Rebuild a pytree. If given iterators, this only consumes as many leaves as it needs."""
     return _build(spec, iter(tensors), iter(values))
 
 
 def reject_values(values: Sequence[Value], where: Ranked, operation: str) -> None:
-    """Raise an ArgumentError for an operation that has no meaning for Python values."""
+    """Raise an ArgumentError if there are Python values. Used by tensor-only operations."""
     for value in values:
-        # A list that is empty or holds only None may as well be a list of tensors.
+        # A list that's empty or only contains None could just as well be a list of tensors.
         if isinstance(value, (list, tuple)) and all(item is None for item in value):
             continue
         problem = f"expected only tensors, got {value!r:.80}"
@@ -141,22 +145,23 @@ def reject_values(values: Sequence[Value], where: Ranked, operation: str) -> Non
 def check_rows(
     tree: object, flat: FlatTree, where: Ranked, operation: str, *, splits: bool
 ) -> None:
-    """Raise an ArgumentError for a sequence whose items may be rows or fields.
+    """Raise an ArgumentError if a sequence's items could be either rows (samples) or fields.
 
-    ``zip(*samples)`` puts rows into tuples, and ``default_collate`` puts fields into lists. Lengths
-    could often tell the two apart, but then the meaning would change with the batch size.
-    A sequence with tensors holds fields, unless it has the form of a record per sample.
+    ``zip(*samples)`` puts rows into tuples, while ``default_collate`` puts fields into lists. We
+    could often tell them apart by length, but then the interpretation would depend on the batch
+    size. A sequence that contains tensors is treated as fields, unless it looks like one record per
+    sample.
 
     Args:
-        tree: A pytree whose rows are to be concatenated or split.
-        flat: The result of flattening it.
-        where: The rank to name in the error.
-        operation: The operation to name in the error.
-        splits: Whether the rows are to be split.
+        tree: A pytree whose rows will be concatenated or split.
+        flat: The flattened ``tree``.
+        where: The rank to report in the error.
+        operation: The operation to report in the error.
+        splits: Whether the rows will be split rather than concatenated.
     """
-    # The recursive function below is a reference cycle, so it must not refer to the tensors.
+    # The recursive closure below forms a reference cycle, so don't let it capture the tensors.
     root = flat.spec
-    has_tensors = len(flat.tensors) > 0  # In torch 2.9, Dynamo cannot trace bool() of a list.
+    has_tensors = len(flat.tensors) > 0  # Dynamo can't trace bool() on a list in torch 2.9.
     values = flat.values
 
     def check(node: Any, spec: TreeSpec, path: str) -> None:
@@ -183,8 +188,8 @@ def check_rows(
         """Return whether the items of a tuple without tensors count as fields."""
         if spec is not root:
             return not spec.num_values and not has_tensors
-        # The items of the outermost tuple are fields, as in (loss, n). But if none of them has
-        # rows, a scatter would only copy the tuple, which is unlikely to be what the caller meant.
+        # The outermost tuple's items are fields, e.g. (loss, n). But if none of them contain rows,
+        # a scatter would just copy the tuple, which probably isn't what the caller meant.
         has_rows = any(isinstance(value, (list, tuple)) for value in values)
         return has_rows or not splits
 
@@ -197,10 +202,10 @@ def check_rows(
 
 
 def may_contain_records(node: Any) -> bool:
-    """Return whether a node has the form of a sequence with one record per sample.
+    """Return whether a node looks like a sequence with one record per sample.
 
-    That is a list none of whose items is itself a tensor, as detection models return, or a tuple of
-    dicts with the same keys, as ``zip(*samples)`` creates. No length is taken into account.
+    This is either a list with no tensors as direct items (like the output of a detection model), or
+    a tuple of dicts with the same keys (like the output of ``zip(*samples)``). Lengths are ignored.
     """
     if not _is_unnamed_sequence(node):
         return False
@@ -212,7 +217,7 @@ def may_contain_records(node: Any) -> bool:
 
 
 def is_tensor_or_array(node: Any) -> bool:
-    """Return whether a node is a tensor, or a NumPy array that can travel as one."""
+    """Return whether a node is a tensor, or a NumPy array that can be sent as one."""
     if type(node) in (np.ndarray, np.memmap):  # A masked array would lose its mask.
         return node.dtype.kind in "biufc"
     return isinstance(node, Tensor)
@@ -225,10 +230,11 @@ def _is_unnamed_sequence(node: object) -> bool:
 
 
 def _has_only_columns(data: Any) -> bool:
-    """Return whether plain data has the form that ``default_collate`` gives to strings.
+    """Return whether plain data looks like the result of running ``default_collate`` on strings.
 
-    Two samples ``("q", {"id": "d"})`` become ``[("q", "q"), {"id": ["d", "d"]}]``: a column is a
-    tuple of strings inside a list, and a list of strings inside a dict.
+    For example, two samples of ``("q", {"id": "d"})`` are collated into
+    ``[("q", "q"), {"id": ["d", "d"]}]``. So a column is a tuple of strings when it's inside a list,
+    and a list of strings when it's inside a dict.
     """
     if type(data) is list:
         return all(_has_only_columns(item) for item in data)
@@ -253,7 +259,7 @@ def _has_strings(data: object) -> bool:
 
 
 def is_value(node: object) -> bool:
-    """Return whether a node of a pytree is a Python scalar, or a sequence of rows."""
+    """Return whether a pytree node is a Python scalar or a sequence of rows."""
     if type(node) is list:
         return _is_plain(node, depth=0)
     if type(node) is tuple:
@@ -280,18 +286,19 @@ def _is_plain(node: Any, depth: int) -> bool:
 
 
 def _is_scalar(node: object) -> bool:
-    # A subclass, such as an enum, would silently arrive as its base class.
+    # Check the exact type, since a subclass such as an enum would silently arrive as its base
+    # class.
     is_builtin = type(node) in (bool, int, float, str, _PATH_TYPE)
-    is_dynamic_size = type(node) is torch.SymInt  # torch.export makes these.
+    is_dynamic_size = type(node) is torch.SymInt  # Produced by torch.export.
     return is_builtin or is_dynamic_size or isinstance(node, _NUMPY_SCALARS)
 
 
 def _build(spec: TreeSpec, tensors: Iterator[Tensor], values: Iterator[object]) -> Any:
     if spec.build is not None:
-        # The leaves arrive in sorted key order, but the container gets its original order back.
+        # Leaves arrive in sorted key order, so restore the container's original order.
         children: list[Any] = [None] * len(spec.children)
         for index, child_spec in spec.children:
-            is_tensor = not child_spec.signature  # This saves a call for most nodes.
+            is_tensor = not child_spec.signature  # Fast path: saves a call for most nodes.
             children[index] = next(tensors) if is_tensor else _build(child_spec, tensors, values)
         return spec.build(children)
     if spec.signature == _ARRAY_SIGNATURE:
@@ -311,7 +318,7 @@ def _flatten_into(
     operation: str,
     path: _Path,
 ) -> TreeSpec:
-    """Append the leaves of a pytree to ``tensors`` and ``values``, and return its spec."""
+    """Append a pytree's leaves to ``tensors`` and ``values``, and return its spec."""
     if isinstance(tree, Tensor):
         tensors.append(tree)
         return _TENSOR_SPEC
@@ -321,7 +328,7 @@ def _flatten_into(
         values.append(tree)
         return TreeSpec("value", num_values=1)
     if is_tensor_or_array(tree):
-        tensors.append(torch.from_numpy(tree.copy()))  # torch refuses read-only or reversed arrays.
+        tensors.append(torch.from_numpy(tree.copy()))  # The array may be read-only or reversed.
         return TreeSpec(_ARRAY_SIGNATURE, num_tensors=1)
 
     if len(path) > _MAX_DEPTH:
@@ -369,7 +376,7 @@ def _format_path(path: _Path) -> str:
 def _cannot_flatten(
     tree: object, node: Container | None, where: Ranked, operation: str, path: _Path
 ) -> Exception:
-    """Return the error for an object that is no container, or one that could not be rebuilt."""
+    """Return the error for an object that isn't a container or can't be rebuilt."""
     kind = type(tree).__name__
     location = _format_path(path)
     if node is None:
@@ -389,7 +396,7 @@ def _cannot_flatten(
 
 
 def open_container(node: Any) -> Container | None:
-    """Return the contents of a container, or ``None`` if ``node`` is not one."""
+    """Return a container's contents, or ``None`` if ``node`` isn't a container."""
     if _is_tensordict(node):
         return _open_tensordict(node)
     kind = type(node)
@@ -426,7 +433,10 @@ def open_container(node: Any) -> Container | None:
 
 
 def _open_state_dict(node: Mapping[str, Any]) -> Container:
-    """Open a state dict. Without its metadata, modules would load it as their oldest format."""
+    """Open a state dict, preserving its metadata.
+
+    Without the metadata, modules would load it as if it were in their oldest format.
+    """
     names = list(node)
     build = partial(_build_state_dict, names, shared_metadata(node))
     return Container(list(node.values()), _format_keys(names), static="", build=build)
@@ -439,7 +449,7 @@ def _build_state_dict(names: list[str], metadata: dict[str, Any], children: list
 
 
 def shared_metadata(state_dict: object) -> dict[str, Any]:
-    """Return the plain data in the metadata of a state dict that holds on any rank."""
+    """Return the state dict metadata that's plain data and isn't specific to this rank."""
     metadata = {}
     for module, entries in state_dict_metadata(state_dict).items():
         if _is_scalar(module) and isinstance(entries, dict):
@@ -453,24 +463,25 @@ def shared_metadata(state_dict: object) -> dict[str, Any]:
 
 
 def _is_tensordict(node: object) -> bool:
-    """Return whether a node is a container of ``tensordict``, which includes any tensorclass."""
-    # In torch 2.8, Dynamo cannot trace hasattr() of these types.
+    """Return whether a node is a ``tensordict`` container, including any tensorclass."""
+    # Dynamo can't trace hasattr() on these types in torch 2.8.
     if isinstance(node, (dict, list, tuple, deque)):
         return False
     return hasattr(type(node), "non_tensor_items")
 
 
 def _open_tensordict(node: Any) -> Container:
-    """Open a TensorDict or a tensorclass so that its batch size follows its tensors."""
+    """Open a TensorDict or tensorclass. When rebuilt, it takes its batch size from its tensors."""
     registered = pytree.SUPPORTED_NODES.get(type(node))
-    # The children of a lazy stack lack the stacked dimension, and a NonTensorData has no children.
+    # A lazy stack's children are missing the stacked dimension, and NonTensorData has no children.
     if registered is None or hasattr(node, "stack_dim") or not node.sorted_keys:
         return Container([], [], "", list, unsendable=["the data and batch size"])
     children, context = registered.flatten_fn(node)
-    names = node.names  # There is one for each batch dimension.
+    names = node.names  # One name per batch dimension.
 
     def build(new_children: list[Any]) -> Any:
-        # tensordict would guess: 2 rows of 2 columns from 2 ranks get the batch size [4, 2].
+        # Set the batch size explicitly, because tensordict can guess wrong. For example, gathering
+        # 2 rows of 2 columns from 2 ranks would give a batch size of [4, 2].
         result = registered.unflatten_fn(new_children, context)
         batch_size = new_children[0].shape[: len(names)]
         if result.batch_size != batch_size:
@@ -485,7 +496,7 @@ def _open_tensordict(node: Any) -> Container:
 
 
 def _open_unregistered(node: Any) -> Container | None:
-    """Open a mapping, a subclass of tuple or list, or a dataclass that torch does not know."""
+    """Open a mapping, tuple or list subclass, or dataclass that isn't a registered pytree node."""
     kind = type(node)
     if isinstance(node, Mapping):
         names = list(node)
@@ -517,7 +528,7 @@ def _build_mapping(kind: type[Any], names: list[object], children: list[Any]) ->
 
 
 def _build_dataclass(kind: type[Any], names: list[str], children: list[Any]) -> Any:
-    """Create a dataclass without its constructor, which may transform the fields a second time."""
+    """Create a dataclass without calling ``__init__``, which might transform the fields again."""
     instance = object.__new__(kind)
     for name, child in zip(names, children, strict=True):
         object.__setattr__(instance, name, child)  # The class may be frozen.
@@ -525,15 +536,15 @@ def _build_dataclass(kind: type[Any], names: list[str], children: list[Any]) -> 
 
 
 def _other_attributes(instance: object, keys: list[str]) -> list[str]:
-    """Return the attributes of a container that are neither children nor computed on demand."""
+    """Return a container's attributes, other than its children and cached properties."""
     if torch.compiler.is_dynamo_compiling() and not _DYNAMO_LISTS_ATTRIBUTES:
-        return []  # Reading a lost attribute then raises an AttributeError.
+        return []  # We can't check. If an attribute is lost, reading it raises AttributeError.
     others = []
     for name in getattr(instance, "__dict__", ()):
         if name in keys or name in _IGNORED_ATTRIBUTES:
             continue
         if isinstance(instance, Mapping) and not isinstance(instance, dict):
-            # Such a mapping needs attributes to keep its items, and its constructor sets them.
+            # A non-dict mapping stores its items in attributes, which its constructor will set.
             value = getattr(instance, name)
             is_storage = isinstance(value, Mapping) and list(value) == keys
             if is_storage or name.startswith("_"):
@@ -549,10 +560,10 @@ def _format_keys(keys: Iterable[object]) -> list[str]:
 
 
 def _describe(context: Any, unsendable: list[str]) -> str:
-    """Describe the static data of a registered class for comparison between ranks.
+    """Describe a registered class's static data so that ranks can compare it.
 
     Classes and functions are described by name. Other objects are added to ``unsendable``, because
-    their ``repr`` may contain a memory address, or leave out a part of their value.
+    their ``repr`` might include a memory address or omit part of their value.
     """
     if context is None or isinstance(context, _STATIC_SCALARS):
         return repr(to_builtin(context))
