@@ -297,7 +297,7 @@ def reject_metadata(
     problem: str,
     hint: str = "check that all ranks run the same version of this library",
 ) -> CollectivesError:
-    """Notify the peers, which would otherwise keep sending, and return the error to raise."""
+    """Make the peers fail too, since they'd otherwise keep sending. Return the error to raise."""
     error = rank_error(exchange, operation, problem, hint, kind=ExchangeError)
     exchange._endpoint.communicator.connection.report_exit(
         f"raised ExchangeError: {error}", outcome="failed"
