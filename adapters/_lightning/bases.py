@@ -1,4 +1,4 @@
-"""Builds the base classes of the Trainer's plugins from each installed Lightning package."""
+"""Builds base classes for Trainer plugins that work with every installed Lightning package."""
 
 from typing import TYPE_CHECKING
 
@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     import pytorch_lightning
 
     class Callback(lightning.pytorch.Callback, pytorch_lightning.Callback):  # type: ignore[misc]
-        """A callback that the Trainer of either package accepts."""
+        """A callback that works with both ``lightning`` and ``pytorch_lightning`` Trainers."""
 
 else:
     Callback = type("Callback", tuple(package.Callback for package in PACKAGES), {})

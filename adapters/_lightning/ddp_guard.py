@@ -26,25 +26,28 @@ if TYPE_CHECKING:
 
     from collectives import Exchange
 
-# One counter in the store holds two counts. With 3 idle ranks, of which 1 has gradients from an
-# earlier pass, it is 3 + 1 * _ACCUMULATED.
+# We pack two counts into one store counter. For example, if 3 ranks are idle and 1 of them has
+# accumulated gradients from an earlier backward pass, the counter is 3 + 1 * _ACCUMULATED.
 _ACCUMULATED = 2**32
 
 
 class DDPGuard:
-    """Watches which gradients reach DDP, because the other ranks wait for this rank's share.
+    """Tracks which gradients reach DDP, so other ranks aren't left waiting in the all-reduce.
 
-    DDP starts its all-reduce from the hooks of the parameters. If a rank's loss reaches no
-    parameter, this class starts the all-reduce instead. If the loss reaches only some parameters,
-    DDP can never finish without ``find_unused_parameters``, so this class raises.
+    DDP launches its all-reduce from hooks on the parameters. If a rank's loss doesn't depend on any
+    parameter, those hooks never fire, so the guard launches the all-reduce itself. If the loss only
+    depends on some parameters, DDP can't finish without ``find_unused_parameters``, so the guard
+    raises an error.
 
-    A rank is *idle* if its backward pass reaches no parameter, or if its loss is a constant and the
-    joined exchanges give its parameters only ``None``. If all ranks are idle, this class removes
-    the zeros that DDP writes. An idle rank makes requests to the store, which a healthy step must
-    avoid. So neither a constant loss nor ``None`` gradients alone make a rank idle: a rank that
-    only sends always has a constant loss, and a rank that only receives always gets ``None``.
+    A rank is *idle* if its backward pass doesn't reach any parameter, or if its loss is a constant
+    and the joined exchanges only produce ``None`` gradients for its parameters. If every rank is
+    idle, the guard discards the zero gradients that DDP writes. Idle ranks have to access the
+    store, which we want to avoid in a normal step. That's why a constant loss or ``None`` gradients
+    aren't enough on their own to make a rank idle: a send-only rank always has a constant loss, and
+    a receive-only rank always gets ``None`` gradients.
 
-    Construct the guard right after DDP, and call :meth:`start` on all ranks. A loop then runs::
+    Create the guard right after the DDP wrapper and call :meth:`start` on all ranks. Then, in each
+    training step::
 
         guard.start_backward(loss)
         loss.backward()
@@ -61,26 +64,27 @@ class DDPGuard:
         self._parameters = {name: x for name, x in self._shared.items() if x.requires_grad}
         self._all_parameters = set(ddp.parameters())
         self._reached: set[str] = set()
-        # The node of the loss, for as long as no gradient has shown that this rank is not idle.
+        # Holds the loss's autograd node until a real gradient proves that this rank isn't idle.
         self._loss_nodes: list[object] = []
         self._run_id = ""
         self._counter_name = (
             f"backward {at_rank(self._where)}: the count of idle ranks in the store"
         )
-        self._has_reduced_nothing = False  # No rank had a gradient in the latest reduction.
-        self._splits_backward = False  # Gradients have come after such a reduction.
+        self._has_reduced_nothing = False  # No rank had a gradient in the last reduction.
+        self._splits_backward = False  # A second pass has delivered gradients after one of those.
         self._must_complete = False  # DDP expects a gradient for each parameter in this step.
         self._reductions = 0
         self._previous_key: str | None = None
         self._handles = []
         for name, parameter in self._parameters.items():
-            accumulator = get_gradient_edge(parameter).node  # DDP keeps this node alive.
+            accumulator = get_gradient_edge(parameter).node  # DDP keeps this autograd node alive.
             self._handles.append(accumulator.register_prehook(partial(self._record, name)))
 
     def start(self, exchange: Exchange) -> None:
-        """Raise unless DDP has found the same parameters on all ranks."""
+        """Check that DDP found the same parameters on all ranks."""
         check_same_tensors(self._shared, exchange)
-        # The keys in the store start with rank 0's token, so earlier runs' keys do not count.
+        # Prefix our store keys with a random ID from rank 0, so that keys from earlier runs are
+        # ignored.
         self._run_id = gather_json(exchange, CallKey("start_training"), secrets.token_hex(8), str)[
             0
         ]
@@ -91,39 +95,39 @@ class DDPGuard:
             self._has_seen_gradient = True
             self._loss_nodes = []
         elif len(self._reached) == len(self._parameters) and self._may_be_idle():
-            self._count_as_idle()  # DDP's own hook runs next, and completes the reduction.
+            self._count_as_idle()  # DDP's own hook runs next and completes the reduction.
         if self._has_reduced_nothing:
-            # The gradients come in a second pass after all, as with a gradient cache. DDP's own
-            # hook runs next, and would ignore them.
+            # It turns out the gradients are arriving in a second backward pass, e.g. with gradient
+            # caching. Re-arm the reducer, or DDP's hook (which runs next) would ignore them.
             self._has_reduced_nothing = False
             self._splits_backward = True
             self._ddp.reducer.prepare_for_backward([])
 
     def has_gradient(self) -> bool:
-        """Return whether a backward pass of this rank has given any parameter a gradient.
+        """Return whether any backward pass on this rank has produced a parameter gradient.
 
-        Unlike a look at ``grad``, this ignores what DDP has written there.
+        Unlike checking ``grad`` directly, this ignores values that DDP wrote.
         """
         module = self._ddp.module
         ignored = set(module.parameters()) - set(shared_parameters(module).values())
         return self._has_seen_gradient or any(x.grad is not None for x in ignored)
 
     def start_backward(self, loss: Tensor) -> None:
-        """Forget the previous backward pass, and prepare for the pass of ``loss``."""
+        """Reset the state from the previous backward pass, and get ready for ``loss``."""
         self._reached.clear()
         self._has_reduced_nothing = False
         writes_zeros = self._reduces() and not self._ddp.find_unused_parameters
         self._loss_nodes = [loss.grad_fn] if writes_zeros else []
 
     def _may_be_idle(self) -> bool:
-        """Return whether no gradient has come, and the loss is a constant. This walks its graph."""
+        """Return whether there are no gradients yet and the loss is constant (walks its graph)."""
         return bool(self._loss_nodes) and is_constant(self._loss_nodes, self._all_parameters)
 
     def finish_backward(self, *, on_all_ranks: bool) -> None:
-        """Take part in DDP's reduction if this rank's backward pass has not.
+        """Participate in DDP's reduction if this rank's backward pass didn't.
 
         Args:
-            on_all_ranks: Whether the other ranks are known to have run a backward pass too.
+            on_all_ranks: Whether we know that the other ranks also ran a backward pass.
         """
         is_idle = self._may_be_idle() if self._reached else not self._splits_backward
         self._loss_nodes = []
@@ -138,19 +142,19 @@ class DDPGuard:
         return self._ddp.require_backward_grad_sync and uses_ddp_reducer(self._ddp)
 
     def end_step(self) -> None:
-        """Call this before the gradients are used, after which no further pass can add to them."""
+        """Call this before using the gradients. Later backward passes can't add to them."""
         self.check_complete()
         self._must_complete = False
         self._has_reduced_nothing = False
 
     def check_complete(self) -> None:
-        """Raise if DDP still waits for some gradients."""
+        """Raise an error if DDP is still waiting for some gradients."""
         is_partial = 0 < len(self._reached) < len(self._parameters)
         if not self._must_complete or not is_partial or self._ddp.find_unused_parameters:
             return
         unused = [name for name in self._parameters if name not in self._reached]
-        # Complete DDP's all-reduce first. Otherwise, the ranks that have used these parameters
-        # would wait there, and never learn of this error.
+        # Finish DDP's all-reduce before raising the error. Otherwise, the ranks that did use these
+        # parameters would be stuck in it and never see the error.
         self._run_hooks([self._parameters[name] for name in unused])
         raise rank_error(
             self._where,
@@ -163,10 +167,10 @@ class DDPGuard:
         )
 
     def _reduce_without_gradients(self) -> None:
-        """Enter the reduction, and undo it if it turns out that no rank needed it.
+        """Participate in the reduction, then undo it if it turns out that every rank was idle.
 
-        The other ranks cannot be asked beforehand, since they may be waiting in the all-reduce. So
-        the ranks without gradients count each other in the store.
+        We can't check with the other ranks first, since they may already be blocked in the
+        all-reduce. Instead, each idle rank increments a counter in the store.
         """
         parameters = self._trainable_parameters()
         if not parameters:
@@ -176,7 +180,7 @@ class DDPGuard:
             self._count_as_idle()
             self._run_hooks(remaining)
         device = parameters[0].device
-        if device.type != "cpu":  # The count is final only once the all-reduce has ended.
+        if device.type != "cpu":  # The count isn't final until the all-reduce finishes.
             torch.accelerator.current_stream(device).synchronize()
         store = counter_store(self._ddp.process_group)
         count = read_counter(store, self._key, self._counter_name)
@@ -186,13 +190,13 @@ class DDPGuard:
             rebuild_ddp_buckets(self._ddp)
             if with_accumulated == 0:
                 for parameter in parameters:
-                    parameter.grad = None  # DDP has written zeros, on which Adam would step.
+                    parameter.grad = None  # Don't let Adam step on the zeros that DDP wrote.
         if self._previous_key is not None:
             store.delete_key(self._previous_key)
         self._previous_key = self._key
 
     def _count_as_idle(self) -> None:
-        """Add this rank to the count, which must precede its last all-reduce of the pass."""
+        """Count this rank as idle. Must be called before its last all-reduce in this pass."""
         store = counter_store(self._ddp.process_group)
         has_accumulated = any(x.grad is not None for x in self._trainable_parameters())
         add_to_counter(store, self._key, 1 + _ACCUMULATED * has_accumulated, self._counter_name)
@@ -210,7 +214,7 @@ class DDPGuard:
         with torch.enable_grad():
             output = _NoGradient.apply(*parameters)  # type: ignore[no-untyped-call]
         if self._ddp.find_unused_parameters:
-            # After the forward pass, DDP had marked all parameters as unused.
+            # DDP marked all the parameters as unused after the forward pass, so redo its search.
             self._ddp.reducer.prepare_for_backward([output])
         if output.requires_grad:
             output.backward()
@@ -222,7 +226,7 @@ class DDPGuard:
 
 
 class _NoGradient(torch.autograd.Function):
-    """Depends on parameters, but gives them no gradient."""
+    """Returns a scalar that depends on the parameters but gives them ``None`` gradients."""
 
     @staticmethod
     def forward(_ctx: Any, *parameters: Tensor) -> Tensor:

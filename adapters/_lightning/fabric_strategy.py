@@ -30,9 +30,9 @@ if TYPE_CHECKING:
 
 
 class RankLocalMixin(RankLocalMixinBase):
-    """Adds what :class:`RankLocalStrategy` does to a DDP strategy of your own, or to one device.
+    """Adds :class:`RankLocalStrategy`'s behavior to a custom DDP or single-device strategy.
 
-    It must be the first base class.
+    List it as the first base class.
 
     Example::
 
@@ -40,10 +40,10 @@ class RankLocalMixin(RankLocalMixinBase):
             pass
     """
 
-    # The marked module cannot be found from an optimizer, a submodule or a state dict. Methods that
-    # get only such an object use the state of the module that was marked last.
+    # Given only an optimizer, a submodule or a state dict, we can't find the module that was passed
+    # to rank_local. In those cases, we fall back on the most recently registered module's state.
     _latest: RankLocalState | None = None
-    _latest_sharded: RankLocalState | None = None  # This leaves independent replicas out.
+    _latest_sharded: RankLocalState | None = None  # The same, excluding independent replicas.
 
     def adopt(self, local_state: RankLocalState) -> None:
         """Register a module that has rank-local parameters."""
@@ -56,13 +56,14 @@ class RankLocalMixin(RankLocalMixinBase):
             override(control, "no_backward_sync", _no_backward_sync)
 
     def setup_module(self, module: nn.Module) -> Any:
-        """Prepare the local state, and wrap the module unless DDP has nothing to average."""
+        """Prepare the rank-local state, and wrap the module unless DDP has nothing to average."""
         local_state = find_local_state(module)
         latest = self._latest
         if local_state is not None:
-            if latest is None:  # A LightningModule is marked before it has a Fabric.
+            if latest is None:  # A LightningModule calls rank_local before it has a Fabric.
                 self.adopt(local_state)
-            # Fabric has converted and moved the module, which may also be a copy.
+            # Prepare again, since Fabric just converted and moved the module, and this may also be
+            # a copy of the original.
             local_state.prepare()
         elif latest is not None and (not latest.is_prepared or module in latest.module.modules()):
             latest.prepare()
@@ -74,7 +75,7 @@ class RankLocalMixin(RankLocalMixinBase):
         return wrapped
 
     def setup_optimizer(self, optimizer: Optimizer) -> Any:
-        """Reject an optimizer that needs the same parameters on all ranks but gets local ones."""
+        """Reject optimizers that assume replicated parameters but are given rank-local ones."""
         latest = self._latest
         parameters = {x for group in optimizer.param_groups for x in group["params"]}
         if latest is not None and not parameters.isdisjoint(latest.module.parameters()):
@@ -84,7 +85,7 @@ class RankLocalMixin(RankLocalMixinBase):
     def clip_gradients_norm(
         self, module: nn.Module, optimizer: Optimizer, *args: Any, **options: Any
     ) -> Any:
-        """Clip by the global norm, since another rank's optimizer may have local tensors."""
+        """Clip by the global norm, since any rank's optimizer may have rank-local parameters."""
         local_state = find_local_state(module) or self._latest_sharded
         if local_state is None:
             return super().clip_gradients_norm(module, optimizer, *args, **options)
@@ -99,7 +100,7 @@ class RankLocalMixin(RankLocalMixinBase):
         storage_options: object = None,
         filter: object = None,  # noqa: A002 - Fabric passes it by this name.
     ) -> None:
-        """Write every rank's shard to one file."""
+        """Save every rank's shard to a single file."""
         local_state = self._find_local_state_in(state)
         if local_state is None:
             super().save_checkpoint(path, state, storage_options, filter)
@@ -108,8 +109,8 @@ class RankLocalMixin(RankLocalMixinBase):
         write_checkpoint(local_state, path, checkpoint, state, self._find_writer(storage_options))
 
     def load_checkpoint(self, path: Any, state: Any = None, *args: Any, **options: Any) -> Any:
-        """Read this rank's shard from a file."""
-        is_raw = state is not None and not isinstance(state, dict)  # This is fabric.load_raw.
+        """Load this rank's shard from a checkpoint file."""
+        is_raw = state is not None and not isinstance(state, dict)  # Called by fabric.load_raw.
         local_state = None if is_raw else self._find_local_state_in(state or {})
         if local_state is None:
             return super().load_checkpoint(path, state, *args, **options)
@@ -117,7 +118,7 @@ class RankLocalMixin(RankLocalMixinBase):
         def read_shard(_plugin: object, read_file: Method, path: str, **file_options: Any) -> Any:
             return read_local_checkpoint(local_state, path, state or {}, read_file, file_options)
 
-        # Fabric reads and applies a checkpoint in one method, of which only the reading changes.
+        # Fabric's method both reads and applies the checkpoint. We only replace the reading.
         override(self.checkpoint_io, "load_checkpoint", read_shard)
         try:
             return super().load_checkpoint(path, state, *args, **options)
@@ -125,7 +126,7 @@ class RankLocalMixin(RankLocalMixinBase):
             restore(self.checkpoint_io, "load_checkpoint")
 
     def _find_local_state_in(self, state: dict[str, Any]) -> RankLocalState | None:
-        """Return the local state of the first marked module in ``state``, or else the latest."""
+        """Return the first rank-local state found in ``state``, or else the most recent one."""
         for value in state.values():
             local_state = find_local_state(value)
             if local_state is not None:
@@ -147,15 +148,17 @@ else:
 
 
 class StandaloneFabricStrategy(RankLocalMixin, _BASES[-1]):  # type: ignore[misc,valid-type]
-    """What a :class:`RankLocalStrategy` becomes under ``lightning_fabric``."""
+    """The class that a :class:`RankLocalStrategy` switches to under ``lightning_fabric``."""
 
 
 class RankLocalStrategy(_FabricBase):
-    """Fabric's ``DDPStrategy`` for a model whose ranks differ. It takes the same arguments.
+    """A Fabric ``DDPStrategy`` for models with different weights on each rank.
 
-    :func:`~collectives.rank_local` and :func:`~collectives.independent_replicas` need it. Once a
-    model is marked, ``fabric.clip_gradients``, ``fabric.save`` and ``fabric.load`` cover all
-    shards, so all ranks must call them. It also overrides a method of the ``GradScaler``.
+    It takes the same arguments as ``DDPStrategy``, and is required by
+    :func:`~collectives.rank_local` and :func:`~collectives.independent_replicas`. Once you've
+    passed a model to either function, ``fabric.clip_gradients``, ``fabric.save`` and
+    ``fabric.load`` operate on all shards, so every rank must call them. The strategy also overrides
+    one ``GradScaler`` method.
 
     Example::
 
@@ -168,7 +171,8 @@ class RankLocalStrategy(_FabricBase):
 def _is_all_local(module: nn.Module) -> bool:
     """Return whether a module has rank-local tensors and no other trainable parameters.
 
-    DDP would reject it. Any other frozen module is left to DDP, since it may be a mistake.
+    DDP would reject such a module, so we don't wrap it. Other frozen modules are still passed to
+    DDP, since freezing them may have been a mistake.
     """
     is_marked = find_local_state(module) is not None or bool(ignored_by_ddp(module))
     return is_marked and not needs_ddp(module)
@@ -176,5 +180,5 @@ def _is_all_local(module: nn.Module) -> bool:
 
 def _no_backward_sync(_control: object, no_sync: Method, module: nn.Module, *args: Any) -> Any:
     if not isinstance(module, DistributedDataParallel) and _is_all_local(module):
-        return nullcontext()  # Fabric would miss the wrapper.
+        return nullcontext()  # Fabric would complain that there's no DDP wrapper.
     return no_sync(module, *args)

@@ -1,6 +1,6 @@
 """Wraps the private Lightning API. Only the opt-in strategies and callbacks need it.
 
-A name that is read with a default is one that a release can lack without harm.
+Where we read an attribute with a default, it's fine for a Lightning release not to have it.
 """
 
 from __future__ import annotations
@@ -12,30 +12,30 @@ from collectives._utils.duck_typing import is_instance
 if TYPE_CHECKING:
     from .type_hints import EpochLoop, EvaluationLoop, Strategy, Trainer
 
-BROADCAST_SIGTERM = "_broadcast_sigterm_tensor"  # Older releases have no such broadcast to skip.
+BROADCAST_SIGTERM = "_broadcast_sigterm_tensor"  # Doesn't exist in older releases, which is fine.
 
 # ---- loops ---------------------------------------------------------------------------------------
 
 
 def logger_step(trainer: Trainer) -> int:
-    """Return the step at which Lightning logs the metrics of the current training batch."""
+    """Return the step number that Lightning uses to log the current training batch's metrics."""
     step: int = trainer.fit_loop.epoch_loop._batches_that_stepped  # private Lightning API
     return step
 
 
 def validates_now(loop: EpochLoop) -> bool:
-    """Return whether the loop over the training batches validates after its current batch."""
+    """Return whether the training epoch loop will run validation after the current batch."""
     fetcher = loop.trainer.fit_loop._data_fetcher  # private Lightning API
     return bool(loop._should_check_val_fx(fetcher))  # private Lightning API
 
 
 def has_no_batch_left(loop: EpochLoop) -> bool:
-    """Return whether the loop over the training batches has reached its end or ``max_steps``."""
+    """Return whether the training epoch loop has run out of batches or reached ``max_steps``."""
     return bool(loop._is_training_done)  # private Lightning API
 
 
 def next_validation_loaders(val_loop: EvaluationLoop) -> Any:
-    """Return the ``CombinedLoader`` of the next validation, or ``None`` if it is yet to be made."""
+    """Return the next validation's ``CombinedLoader``, or ``None`` if it isn't created yet."""
     if val_loop._should_reload_val_dl:  # private Lightning API
         return None
     return val_loop._combined_loader  # private Lightning API
@@ -55,12 +55,12 @@ def signal_connector(trainer: Trainer) -> Any:
 
 
 def is_composed_handler(handler: object) -> bool:
-    """Return whether a signal handler is one of Lightning, which calls its ``signal_handlers``."""
+    """Return whether this is Lightning's composite handler, which calls its ``signal_handlers``."""
     return is_instance(handler, "_HandlersCompose")
 
 
 def signal_handlers(connector: Any) -> tuple[object, object]:
-    """Return the handler that passes SIGTERM on to the other ranks, and the one that requeues."""
+    """Return the handlers that forward SIGTERM to the other ranks and that requeue the job."""
     notify = connector._sigterm_notifier_fn  # private Lightning API
     return notify, connector._slurm_sigusr_handler_fn  # private Lightning API
 
@@ -69,7 +69,7 @@ def signal_handlers(connector: Any) -> tuple[object, object]:
 
 
 def convert_batch_norms(strategy: Any) -> None:
-    """Apply ``sync_batchnorm=True`` now. Lightning does so in ``fit``, and may do it again."""
+    """Apply ``sync_batchnorm=True`` early. It's fine if Lightning applies it again in ``fit``."""
     layer_sync = getattr(strategy, "_layer_sync", None)  # private Lightning API
     module = strategy.lightning_module
     if layer_sync is not None and module.trainer.state.fn == "fit":
@@ -77,22 +77,22 @@ def convert_batch_norms(strategy: Any) -> None:
 
 
 def is_spawned(strategy: Strategy) -> bool:
-    """Return whether a main process has started the ranks, and keeps only rank 0's state dict."""
+    """Return whether a main process spawned the ranks. It only keeps rank 0's state dict."""
     return is_instance(strategy.launcher, "_MultiProcessingLauncher")
 
 
 def averaged_model(callback: object) -> Any:
-    """Return the copy of the module that a callback for weight averaging has made, or ``None``."""
+    """Return a weight averaging callback's copy of the module, or ``None``."""
     return getattr(callback, "_average_model", None)  # private Lightning API
 
 
 def convert_state(strategy: Any, state: dict[str, Any], filters: object) -> dict[str, Any]:
-    """Return the checkpoint that Fabric's strategy would save for modules and optimizers."""
+    """Convert modules and optimizers into the checkpoint that Fabric's strategy would save."""
     convert = strategy._convert_stateful_objects_in_state  # private Lightning API
     checkpoint: dict[str, Any] = convert(state, filters)
     return checkpoint
 
 
 def backward_sync_control(strategy: Any) -> Any:
-    """Return the object to which Fabric passes ``no_backward_sync`` on, or ``None``."""
+    """Return the object that Fabric delegates ``no_backward_sync`` to, or ``None``."""
     return strategy._backward_sync_control  # private Lightning API

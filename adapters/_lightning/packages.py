@@ -1,9 +1,9 @@
 """Lets one class support both ``lightning`` and its standalone packages.
 
-``pytorch_lightning`` and ``lightning_fabric`` are copies of the same code, and each copy accepts
-only subclasses of its own classes. Both are usually installed, and other libraries import either.
-So nothing tells which package a program uses before it passes an object to its Trainer or Fabric,
-and our classes derive from the classes of both packages.
+``pytorch_lightning`` and ``lightning_fabric`` duplicate the code in ``lightning``, and each copy
+only accepts subclasses of its own classes. Both copies are usually installed, and other libraries
+may import either one, so we can't tell which one a program uses until it passes our object to a
+Trainer or Fabric. Our classes therefore inherit from both.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from .trainer_state import is_too_old, packages_of
 
 
 def import_packages(*names: str) -> list[Any]:
-    """Return those of the packages that are installed in a supported release."""
+    """Import the given packages, skipping any that are missing or too old."""
     packages = []
     for name in names:
         with suppress(ImportError):
@@ -31,19 +31,23 @@ def import_packages(*names: str) -> list[Any]:
 
 
 def import_class(exporter: str, modules: dict[str, str], name: str) -> type:
-    """Act as ``__getattr__`` of an adapter's module, given the module here that has each class."""
+    """Implement an adapter module's lazy ``__getattr__``.
+
+    ``modules`` maps each class name to the module in this package that defines it.
+    """
     if name not in modules:
         raise AttributeError(f"module {exporter!r} has no attribute {name!r}")
     found: type = getattr(import_module(f".{modules[name]}", __package__), name)
-    found.__module__ = exporter  # LightningCLI writes this into the configs that it saves.
+    found.__module__ = exporter  # LightningCLI writes this module path to its saved configs.
     return found
 
 
 class EitherPackage:
-    """Switches a strategy's class when a Trainer or Fabric of the standalone package receives it.
+    """Switches a strategy's class when it's passed to a standalone package's Trainer or Fabric.
 
-    Unlike a callback, a strategy inherits methods that work only in their own package.
-    A Trainer or Fabric assigns its accelerator before it calls any of those methods.
+    Unlike a callback, a strategy inherits methods that only work within their own package. We
+    switch when the Trainer or Fabric sets ``accelerator``, which it does before calling any of
+    them.
     """
 
     _standalone: type
@@ -61,7 +65,7 @@ class EitherPackage:
                 f"{kind.__name__}: a subclass of RankLocalStrategy runs only under the package"
                 " lightning; derive it from RankLocalMixin and the DDPStrategy of your package"
             )
-        kind.register(self._standalone)  # This keeps isinstance true.
-        # The two packages may be of different releases, with different attributes.
+        kind.register(self._standalone)  # Keep isinstance(self, kind) true.
+        # Merge the attributes, since the two packages may be different versions.
         self.__dict__ = vars(self._standalone()) | vars(self)
         self.__class__ = self._standalone

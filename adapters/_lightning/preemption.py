@@ -1,8 +1,9 @@
 """Defines the callback that reports the Trainer's progress to :class:`~.signals.DeferredSignals`.
 
-A checkpoint resumes exactly only if Lightning has run all hooks of a batch or an epoch, and has
-updated its counters. No hook comes that late, so the callback wraps ``on_advance_end`` of both
-loops. Each wrapper looks the callback up, because the Tuner removes all callbacks for a while.
+To resume exactly, a checkpoint must be saved after Lightning has run all the hooks for a batch or
+epoch and updated its counters. No hook runs that late, so the callback wraps ``on_advance_end`` on
+both the fit loop and the epoch loop. The wrappers look up the callback on every call, because the
+Tuner temporarily removes all callbacks.
 """
 
 from __future__ import annotations
@@ -29,22 +30,24 @@ if TYPE_CHECKING:
 
 
 class Preemption(Callback):
-    """Defers SIGTERM and SLURM's requeue signal, until all ranks have ended the current batch.
+    """Defers SIGTERM and SLURM's requeue signal until all ranks finish the current batch.
 
-    During ``fit`` on several ranks, it **replaces the handlers of both signals**, and wraps four
-    methods of Lightning. After SIGTERM, it also silences the handler for SIGCHLD.
+    During a multi-rank ``fit``, this callback **replaces the handlers for both signals** and wraps
+    four Lightning methods. After a SIGTERM, it also disables the SIGCHLD handler.
 
-    Lightning's own handlers communicate wherever the signal finds a rank, so they can hang, or save
-    half a step. With this callback, the ranks compare their signals after each batch, in place of
-    Lightning's broadcast before it. If any has received one, all run Lightning's handlers, and your
-    own that Lightning calls. A resumed run repeats a validation that was interrupted.
+    Lightning's own handlers communicate wherever the rank happens to be when the signal arrives, so
+    they can hang or save a checkpoint in the middle of a step. With this callback, the ranks check
+    for signals together after each batch, replacing the broadcast that Lightning runs before each
+    batch. If any rank received a signal, every rank runs Lightning's handlers, including any custom
+    handlers that Lightning calls. If validation was interrupted, the resumed run repeats it.
 
-    If an exchange finds that a rank is lost, the collectives of a DDP strategy return at once, so
-    that rank 0 can still save on the exception. List it before any callback of yours that does so.
+    If an exchange detects that a rank was lost, the DDP strategy's collectives return immediately,
+    so that rank 0 can still save a checkpoint while handling the exception. If one of your own
+    callbacks saves on exceptions, list ``Preemption`` before it.
 
-    All ranks need the callback. It also adds the safeguards of :class:`LightningAdapter`. Python
-    handles signals only in the main thread, so the callback warns if ``fit`` runs in another
-    thread, as under Ray Train.
+    Every rank must use this callback. It also enables :class:`LightningAdapter`'s safeguards.
+    Python only handles signals in the main thread, so you'll get a warning if ``fit`` runs in
+    another thread, e.g. under Ray Train.
 
     Example::
 
@@ -59,9 +62,10 @@ class Preemption(Callback):
         return {**self.__dict__, "signals": None}
 
     def setup(self, trainer: Any, *_: Any, **__: Any) -> None:
-        """Wrap the methods, if this is a ``fit`` on several ranks."""
+        """Wrap Lightning's methods if this is a multi-rank ``fit``."""
         if trainer.state.fn == "fit" and make_world(trainer) is not None:
-            # If this rank raises, that callback tells the ranks that wait for it at a sync point.
+            # If this rank raises an exception, the adapter's callback notifies any ranks that are
+            # waiting for it at a sync point.
             install_callback(trainer)
             for target, name, wrapper in _wrappers(trainer):
                 override(target, name, wrapper)
@@ -72,17 +76,17 @@ class Preemption(Callback):
             self.signals.start_training()
 
     def on_train_batch_end(self, *_: Any, **__: Any) -> None:
-        """Request a sync after the remaining hooks of this batch."""
+        """Schedule a sync point for after this batch's remaining hooks."""
         if self.signals is not None:
             self.signals.end_training_batch()
 
     def on_validation_batch_start(self, trainer: Any, *_: Any, **__: Any) -> None:
-        """Sync the ranks between two validation batches."""
+        """Synchronize the ranks between validation batches."""
         if self.signals is not None and not trainer.sanity_checking:
             self.signals.start_validation_batch()
 
     def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:  # noqa: ARG002
-        """Keep the later hooks from waiting for a lost rank, until there is a new process group."""
+        """Stop later hooks from waiting for a lost rank until the process group is replaced."""
         is_rank_lost = isinstance(exception, ExchangeError) and exception.is_rank_lost
         if is_rank_lost and dist.is_initialized() and is_plain_ddp(trainer.strategy):
             broken = weakref.ref(dist.group.WORLD)
@@ -91,7 +95,7 @@ class Preemption(Callback):
         self.teardown(trainer)
 
     def teardown(self, trainer: Any, *_: Any, **__: Any) -> None:
-        """Restore the loops, and handle the signals that arrived after the last sync point."""
+        """Unwrap the loops, and handle any signals received since the last sync point."""
         for target, name, _wrapper in _wrappers(trainer):
             restore(target, name)
         signals = self.signals
@@ -110,7 +114,7 @@ def _wrappers(trainer: Trainer) -> list[tuple[object, str, Callable[..., None]]]
 
 
 def _find_callback(trainer: Any) -> Preemption:
-    """Return the Trainer's callback, or an idle one while the Tuner runs."""
+    """Return the Trainer's ``Preemption`` callback, or an inactive one if the Tuner removed it."""
     for callback in trainer.callbacks:
         if isinstance(callback, Preemption):
             return callback
@@ -118,14 +122,14 @@ def _find_callback(trainer: Any) -> Preemption:
 
 
 def _take_over_handlers(connector: Any, register: Callable[[], None]) -> None:
-    """Follow Lightning at once. The next hook comes only after the loaders have been set up."""
+    """Replace Lightning's handlers right away, since the next hook runs after data loader setup."""
     register()
     trainer = connector.trainer
     _find_callback(trainer).signals = DeferredSignals(trainer, install_callback(trainer).safeguards)
 
 
 def _end_batch(loop: EpochLoop, validate: Callable[[object], None], data_fetcher: object) -> None:
-    """Sync the ranks before and after the validation that may follow a batch."""
+    """Synchronize the ranks before and after any validation that follows a training batch."""
     signals = _find_callback(loop.trainer).signals
     if signals is not None:
         signals.before_validation(loop)
@@ -135,7 +139,7 @@ def _end_batch(loop: EpochLoop, validate: Callable[[object], None], data_fetcher
 
 
 def _end_epoch(loop: FitLoop, run_hooks: Callable[[], None]) -> None:
-    """Sync the ranks after all hooks of a training epoch."""
+    """Synchronize the ranks after all of a training epoch's hooks have run."""
     run_hooks()
     signals = _find_callback(loop.trainer).signals
     if signals is not None:
@@ -143,7 +147,7 @@ def _end_epoch(loop: FitLoop, run_hooks: Callable[[], None]) -> None:
 
 
 def _skip_broadcast(*_: object) -> None:
-    """Stand in for Lightning's broadcast, where a rank would not learn of a peer's exception."""
+    """Skip Lightning's SIGTERM broadcast. A rank blocked in it would miss a peer's exception."""
 
 
 def _unless_broken(
@@ -156,7 +160,8 @@ def _unless_broken(
     group = dist.group.WORLD
     if group is None or group is not broken():
         return collective(*args, **kwargs)
-    # Return this rank's own value. That is "obj" for a broadcast, and "decision" for a reduction.
+    # Skip the collective and return this rank's own input: "obj" for a broadcast, or "decision" for
+    # a reduction.
     if args:
         return args[0]
     return kwargs.get("obj", kwargs.get("decision"))

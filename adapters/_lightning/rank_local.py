@@ -1,4 +1,4 @@
-"""Defines the base of both rank-local strategies, and checks that a run uses one of them."""
+"""Defines the base class for both rank-local strategies, and checks that a run uses one."""
 
 from __future__ import annotations
 
@@ -20,16 +20,17 @@ if TYPE_CHECKING:
 
     from .type_hints import LightningModule, Trainer
 
-_Strategy: Any = object  # This stands for the class that a mixin is combined with.
+_Strategy: Any = object  # A placeholder for the strategy class that the mixin is combined with.
 
 
 class RankLocalMixinBase(_Strategy):  # type: ignore[misc]
-    """The base of the mixins for a Trainer and for Fabric."""
+    """The base class for the Trainer and Fabric versions of ``RankLocalMixin``."""
 
     def _find_writer(self, storage_options: object) -> Callable[..., object]:
-        """Return the function that writes a file: the user's plugin, or else our own writer.
+        """Return the function for writing checkpoints: the user's plugin if any, otherwise ours.
 
-        Lightning's writer holds a second copy of the file in memory, and is not always atomic.
+        We avoid Lightning's default writer because it keeps a second copy of the file in memory and
+        isn't always atomic.
         """
         plugin = self.checkpoint_io
         if type(plugin).__name__ == "TorchCheckpointIO" and storage_options is None:
@@ -38,14 +39,14 @@ class RankLocalMixinBase(_Strategy):  # type: ignore[misc]
 
 
 def sync_scaler(precision: object, exchange: Exchange | None) -> None:
-    """Make the scaler of a precision plugin skip a step on all ranks. ``None`` undoes that."""
+    """Make a precision plugin's scaler skip the same steps on all ranks. Pass ``None`` to undo."""
     scaler = getattr(precision, "scaler", None)
     if scaler is not None:
         share_overflows(scaler, exchange)
 
 
 def check_strategy(strategy: object, local_state: RankLocalState, *, exporter: str) -> None:
-    """Raise unless a strategy supports ``rank_local``. ``exporter`` exports one that does."""
+    """Check that a strategy supports ``rank_local``. If not, suggest the one in ``exporter``."""
     bases = [base.__name__ for base in type(strategy).__mro__]
     comes_first = (
         "RankLocalMixinBase" in bases and "Strategy" in bases[bases.index("RankLocalMixinBase") :]
@@ -72,21 +73,22 @@ def check_strategy(strategy: object, local_state: RankLocalState, *, exporter: s
 def check_trainer(trainer: Trainer, local_state: RankLocalState) -> None:
     """Raise if a Trainer would treat shards as replicas. Single-device evaluation is allowed."""
     if trainer.world_size > 1 or trainer.state.fn == "fit":
-        # In a project with its own `adapters`, this is collectives.adapters.lightning.
+        # If the user's project has its own `adapters` package, this resolves to
+        # collectives.adapters.lightning.
         exporter = __name__.replace("_lightning.rank_local", "lightning")
         check_strategy(trainer.strategy, local_state, exporter=exporter)
 
 
 def check_run(trainer: Trainer, module: LightningModule) -> None:
-    """At the start of a run, apply :func:`check_trainer` if the module has been marked."""
+    """Call :func:`check_trainer` at the start of a run if the module uses ``rank_local``."""
     local_state = find_local_state(module)
     if local_state is not None:
         check_trainer(trainer, local_state)
 
 
 def check_evaluation(trainer: Trainer, module: LightningModule) -> None:
-    """Raise if a built-in strategy would evaluate only one rank's shard, after loading any file."""
+    """Raise if a built-in strategy would evaluate just one shard. Runs after checkpoint loading."""
     local_state = find_local_state(module)
     if local_state is not None and not isinstance(trainer.strategy, RankLocalMixinBase):
-        local_state.prepare()  # This raises unless the module holds the weights of all ranks.
+        local_state.prepare()  # Raises an error unless the module has every rank's weights.
         local_state.end_run()

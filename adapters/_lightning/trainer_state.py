@@ -1,4 +1,4 @@
-"""Reads the ranks and the data loaders of a Trainer or Fabric, and changes nothing."""
+"""Reads rank information and data loaders from a Trainer or Fabric, without modifying it."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from .type_hints import Fabric, Strategy, Trainer
 
 _LIGHTNING_PACKAGES = ("lightning", "lightning_fabric", "pytorch_lightning")
-# The modules in which Lightning defines its default hooks.
+# The modules where Lightning defines its default hooks.
 _DEFAULT_HOOKS = ("core.module", "core.hooks", "callbacks.callback")
 _EXACT_SAMPLERS = (
     DistributedSampler,
@@ -42,13 +42,13 @@ _EXACT_SAMPLERS = (
 def read_context(
     framework: Trainer | Fabric, choice: GroupChoice, *, source: str, hint: str
 ) -> Context:
-    """Return the validated context of a Trainer or Fabric, which have the same attributes."""
+    """Return the validated context for a Trainer or Fabric. Both have the attributes we need."""
     device = framework.strategy.root_device
-    # A strategy without a process group, such as that of XLA, must not be taken for a single rank.
-    # Fabric's XLA strategy has no process_group_backend. The Trainer's XLA strategy inherits that
-    # attribute, but has no group even while it runs.
+    # Some strategies, such as XLA, never create a process group, and we must not mistake them for a
+    # single rank. Fabric's XLA strategy has no process_group_backend. The Trainer's XLA strategy
+    # inherits that attribute, but we can recognize it because it has no group even while running.
     needs_group = hasattr(framework.strategy, "process_group_backend") and not is_running(framework)
-    if needs_group and not dist.is_initialized():  # The ranks have yet to start, or have ended.
+    if needs_group and not dist.is_initialized():  # The ranks haven't started yet, or are done.
         return find_context(choice, source=source, hint=hint, device=device)
     reported = Context(
         rank=framework.global_rank,
@@ -68,7 +68,7 @@ def is_running(framework: object) -> TypeGuard[Trainer]:
 
 
 def find_package(trainer: Trainer) -> Any:
-    """Return ``lightning.pytorch`` or ``pytorch_lightning``, whichever the Trainer is from."""
+    """Return the Trainer's package: ``lightning.pytorch`` or ``pytorch_lightning``."""
     package = sys.modules.get("pytorch_lightning")
     if package is not None and isinstance(trainer, package.Trainer):
         return package
@@ -76,7 +76,7 @@ def find_package(trainer: Trainer) -> Any:
 
 
 def make_world(trainer: Trainer) -> Exchange | None:
-    """Return a new Exchange over the Trainer's ranks, if there are several."""
+    """Return a new Exchange over the Trainer's ranks, or ``None`` unless it has multiple ranks."""
     if dist.is_initialized() and 1 < trainer.world_size == dist.get_world_size():
         return world_exchange(trainer.strategy.root_device)
     return None
@@ -89,7 +89,7 @@ def is_plain_ddp(strategy: object) -> bool:
 
 
 def is_overridden(owner: object, *hooks: str) -> bool:
-    """Return whether a LightningModule or a callback has its own version of any of these hooks."""
+    """Return whether a LightningModule or callback overrides any of the given hooks."""
     for hook in hooks:
         source = getattr(getattr(owner, hook), "__module__", None) or ""
         package, _, path = source.partition(".")
@@ -99,7 +99,7 @@ def is_overridden(owner: object, *hooks: str) -> bool:
 
 
 def optimizes_something(framework: Trainer | Strategy) -> bool:
-    """Return whether an optimizer of this rank has a parameter that is not empty."""
+    """Return whether any of this rank's optimizers has a non-empty parameter."""
     for optimizer in framework.optimizers:
         for group in optimizer.param_groups:
             if any(x.numel() > 0 for x in group["params"]):
@@ -108,24 +108,24 @@ def optimizes_something(framework: Trainer | Strategy) -> bool:
 
 
 def flatten_loaders(loaders: object) -> list[object]:
-    """Return the data loaders in nested containers, including those registered as pytrees."""
+    """Flatten nested containers, including registered pytrees, into a list of data loaders."""
     leaves: list[object] = pytree.tree_leaves(loaders)
     return leaves
 
 
 def is_plain_loader(loader: Any) -> bool:
-    """Return whether only torch decides on the batches. Other samplers may estimate their len()."""
+    """Return whether a loader uses only standard sampling. Custom samplers may estimate len()."""
     if getattr(type(loader), "__iter__", None) is not DataLoader.__iter__:
         return False
     sampler = loader.sampler if loader.batch_sampler is None else loader.batch_sampler
     if type(sampler) is BatchSampler:
         sampler = sampler.sampler
-    # Lightning's wrapper draws as many indices as its len() says, whatever sampler it wraps.
+    # Lightning's wrapper always yields exactly len() indices, no matter which sampler it wraps.
     return type(sampler) in _EXACT_SAMPLERS or type(sampler).__name__ == "DistributedSamplerWrapper"
 
 
 def running_loaders(trainer: Trainer) -> list[object]:
-    """Return the data loaders of the loop that a Trainer is running."""
+    """Return the data loaders for the loop that the Trainer is currently running."""
     if trainer.training:
         loaders = trainer.train_dataloader
     elif trainer.testing:
@@ -138,7 +138,7 @@ def running_loaders(trainer: Trainer) -> list[object]:
 
 
 def count_evaluation_batches(trainer: Trainer, loader: object) -> int | None:
-    """Return how many batches a Trainer takes from one of its evaluation loaders, if it knows."""
+    """Return how many batches the Trainer will read from an evaluation loader, if known."""
     if trainer.state.fn == "predict":
         loaders = trainer.predict_dataloaders
         counts = trainer.num_predict_batches
@@ -157,29 +157,29 @@ def count_evaluation_batches(trainer: Trainer, loader: object) -> int | None:
     elif not isinstance(loaders, (list, tuple)):
         loaders = [loaders]
     for candidate, count in zip(loaders, counts, strict=False):
-        if candidate is loader and isinstance(count, int):  # An unknown count is infinite.
+        if candidate is loader and isinstance(count, int):  # Lightning uses inf for unknown counts.
             return count
     return None
 
 
 def packages_of(candidate: object) -> set[str]:
-    """Return those of Lightning's top-level packages from whose classes an object derives."""
+    """Return the top-level Lightning packages that an object's class inherits from."""
     packages = {base.__module__.partition(".")[0] for base in type(candidate).__mro__}
     return packages.intersection(_LIGHTNING_PACKAGES)
 
 
 def is_too_old(package: object) -> bool:
-    """Return whether one of Lightning's packages is known to be older than 2.1."""
+    """Return whether a Lightning package is known to be older than 2.1."""
     version = getattr(package, "__version__", None)
     return version is not None and TorchVersion(version) < "2.1.dev0"
 
 
 def check_lightning_version(candidate: object, adapter: str) -> None:
-    """Raise a ContextError if the class of an object comes from a Lightning that is too old.
+    """Raise a ContextError if an object's class comes from a Lightning version that's too old.
 
-    Several of Lightning's packages may be installed, in different versions.
+    Multiple Lightning packages may be installed, each with a different version.
     """
-    for name in sorted(packages_of(candidate), reverse=True):  # A Trainer's before Fabric's.
+    for name in sorted(packages_of(candidate), reverse=True):  # Trainer packages before Fabric.
         if is_too_old(sys.modules.get(name)):
             version = sys.modules[name].__version__
             raise ContextError(

@@ -1,9 +1,9 @@
 """Imports Lightning's classes for type checkers only.
 
-The standalone packages are copies of ``lightning``, so its classes stand for theirs in private
-code. A public signature must accept the classes of both packages, and uses a protocol or ``Any``.
-``Any`` also stays where Lightning's annotations would need a cast. For example, they lack
-``Trainer.callbacks`` and ``Trainer.profiler``.
+The standalone packages are copies of ``lightning``, so private code is annotated with the
+``lightning`` classes alone. Public signatures have to accept classes from both packages, so they
+use a protocol or ``Any``. We also use ``Any`` wherever Lightning's annotations would force a cast.
+For example, they don't declare ``Trainer.callbacks`` or ``Trainer.profiler``.
 """
 
 from typing import TYPE_CHECKING

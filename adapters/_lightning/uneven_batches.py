@@ -1,8 +1,9 @@
-"""Recommends ``even_steps`` if the ranks have different numbers of training batches.
+"""Recommends ``even_steps`` if the number of training batches differs across ranks.
 
-Such a run may be correct: DDP needs only equally many steps, and any hook may stop it in time or
-skip the surplus batches. Nothing tells beforehand whether it will hang, so this only warns.
-The exception is a step that ``mode="max_size"`` makes some ranks skip, while DDP needs all of them.
+This isn't necessarily a bug. DDP only needs every rank to run the same number of steps, and a hook
+could stop training in time or skip the extra batches. Since we can't predict whether the run will
+hang, we only warn. We do raise an error if ``mode="max_size"`` makes some ranks skip a step in
+which DDP needs all of them.
 """
 
 from __future__ import annotations
@@ -24,20 +25,20 @@ if TYPE_CHECKING:
 
     from .type_hints import Trainer
 
-_UNKNOWN = 0  # This stands for the length of a loader without len().
+_UNKNOWN = 0  # The length we use for a loader that doesn't have len().
 _HINT = "return even_steps(loader, self.exchange) from train_dataloader()"
 
 
 class EvenBatches:
-    """Compares the ranks in every batch, until they are known to stay together or have diverged.
+    """Compares the ranks' progress on every batch, until they diverge or we know they won't.
 
-    Loaders of equal, exact lengths thus cost one comparison in a whole run, or in each epoch if
-    they are reloaded.
+    If the loaders' lengths are exact and equal, this only costs one comparison per run, or one per
+    epoch if the loaders are reloaded.
 
     Args:
-        trainer: The Trainer, whose training starts.
-        world: An Exchange over all of its ranks, each of which must make the same calls.
-        on_divergence: Called on all ranks when they diverge, as a last chance to communicate.
+        trainer: The Trainer that is about to start training.
+        world: An Exchange over all the Trainer's ranks. They must all make the same calls.
+        on_divergence: Called on all ranks when they diverge. It's their last chance to communicate.
         has_ddp: Whether DDP averages gradients over all ranks.
 
     Attributes:
@@ -58,20 +59,20 @@ class EvenBatches:
         self._compare(is_last=False)  # With rank_local, ranks may resume in different epochs.
 
     def start_batch(self) -> None:
-        """Check whether only some ranks have this batch, or end their epoch with it."""
+        """Check whether this batch is missing, or is the epoch's last, on only some ranks."""
         self._has_started_batch = True
         if not self._is_decided:
             self._compare(is_last=_is_last_batch(self._trainer))
 
     def end_batch(self) -> None:
-        """Take part in this batch's comparison, if that has not happened yet."""
-        if not self._has_started_batch:  # Lightning does not start a batch that is None.
+        """Run this batch's comparison if ``start_batch`` wasn't called."""
+        if not self._has_started_batch:  # Lightning skips the start hook for a None batch.
             is_padding = pads_with_none(self._trainer.train_dataloader)
             self._compare(is_last=_is_last_batch(self._trainer), is_padding=is_padding)
         self._has_started_batch = False
 
     def end_epoch(self) -> None:
-        """Sync with the ranks that continue, if the loader was empty or ended early."""
+        """If our loader was empty or ended early, compare with the ranks that are still going."""
         self._has_started_batch = False
         if not _is_last_batch(self._trainer) and not _stops(self._trainer):
             self._compare(is_last=True)
@@ -110,7 +111,7 @@ class EvenBatches:
         )
         if self._has_ddp and self._trainer.lightning_module.automatic_optimization:
             raise error
-        if self._may_warn:  # The other ranks may take this step without any communication.
+        if self._may_warn:  # Only warn, since the other ranks might not communicate in this step.
             self._may_warn = False
             warnings.warn(str(error), stacklevel=1)
 
