@@ -1,10 +1,11 @@
-"""Splits the outputs of one rank into *columns*, one for each field, with a row for each sample.
+"""Splits one rank's outputs into *columns*: one column per field, with one row per sample.
 
-The outputs ``{"y": y0, "file": ["a", "b"]}`` and ``{"y": y1, "file": ["c"]}`` have the columns
-``torch.cat([y0, y1])`` and ``["a", "b", "c"]``, at the *paths* ``['y']`` and ``['file']``.
+For example, the outputs ``{"y": y0, "file": ["a", "b"]}`` and ``{"y": y1, "file": ["c"]}`` become
+the columns ``torch.cat([y0, y1])`` and ``["a", "b", "c"]``, identified by the *paths* ``['y']`` and
+``['file']``.
 
-Types alone decide what is a row: the first dimension of a tensor, and the items of a list. Lengths
-are only checked. All other containers hold fields.
+We identify rows by type alone: they're the entries along a tensor's first dimension, or the items
+in a list. Lengths are only used for validation. Every other container is assumed to contain fields.
 """
 
 from __future__ import annotations
@@ -47,26 +48,28 @@ _SAMPLES_OR_FIELDS_HINT = (
     "for samples, return a list of dicts, as in [{'mask': mask} for mask in masks] or"
     " list(targets). For fields, return a dict, or a tuple of tensors, as in tuple(batch)"
 )
-# The dtype for each kind of array that may hold strings. It leaves out the width, which varies.
+# Dtype names for the NumPy array kinds that can contain strings. We omit the string width, since it
+# varies.
 _STRING_DTYPES = {"U": "str", "O": "object"}
 
 Column = Tensor | list[Any]
 
 
 class SampleError(Exception):
-    """A reason to reject the call on all ranks. Its arguments are the problem and a hint."""
+    """An error that makes the call fail on all ranks. Its arguments are the problem and a hint."""
 
 
 class FieldSpec(NamedTuple):
-    """What a node of the outputs must have in common in all batches and on all ranks.
+    """The properties of an output's container or column that must match across batches and ranks.
 
     Args:
-        kind: ``"container"``, or for a column ``"list"``, ``"strings"`` for an array of them,
-            ``"numpy"``, ``"cpu"`` or ``"accelerator"``.
-        dtype: The name of a dtype in ``torch``, or in NumPy for strings. For a list or a
-            container, it is the class and its static data.
+        kind: ``"container"`` for a container. For a column, one of ``"list"``, ``"strings"`` (an
+            array of strings), ``"numpy"``, ``"cpu"`` or ``"accelerator"``.
+        dtype: The name of a ``torch`` dtype, or a NumPy dtype for strings. For a list or container,
+            this is its class name and static data.
         row_shape: The shape of the largest row.
-        padding: The value that fills up smaller rows, if there may be any.
+        padding: The value used to pad smaller rows, or ``None`` if all rows must have the same
+            shape.
     """
 
     kind: str
@@ -82,11 +85,11 @@ class FieldSpec(NamedTuple):
 
 
 class Columns:
-    """Collects the outputs of one rank.
+    """Collects one rank's outputs into columns.
 
     Attributes:
-        specs: The spec of each container and column, by its path.
-        template: One of the outputs, whose containers the result gets.
+        specs: Maps each container's or column's path to its spec.
+        template: One of the outputs. The result is rebuilt with the same containers.
     """
 
     def __init__(self, exchange: Exchange, padding_value: object) -> None:
@@ -95,17 +98,17 @@ class Columns:
         self._exchange = exchange
         self._padding_value = padding_value
         self._batches: defaultdict[str, list[Any]] = defaultdict(list)
-        self._layouts: set[object] = set()  # The layouts of the records that have been checked.
-        self._tensor_specs: dict[object, FieldSpec] = {}  # The same for the tensors of batches.
+        self._layouts: set[object] = set()  # Record layouts that we already validated.
+        self._tensor_specs: dict[object, FieldSpec] = {}  # Already validated batch tensor layouts.
 
     def append(self, output: Any, name: str, *, is_batch: bool) -> int:
-        """Add the output for a batch or for a single sample, and return its number of rows."""
+        """Add the output for a batch or a single sample, and return how many rows it has."""
         specs = {}
         lengths = {}
         for path, node, container in _walk(output, "", is_batch=is_batch):
             if container is not None:
                 if container.unsendable:
-                    flatten(output, self._exchange, NAME)  # This raises, with a hint.
+                    flatten(output, self._exchange, NAME)  # Raises an error that includes a hint.
                 specs[path] = FieldSpec("container", type(node).__name__ + container.static)
                 continue
             specs[path], rows = self._read_field(node, name, path, is_batch=is_batch)
@@ -120,7 +123,7 @@ class Columns:
         return max(lengths.values(), default=0)
 
     def skeleton(self) -> Any:
-        """Return a template that can be sent as plain data, or ``None`` if there is none."""
+        """Return a plain-data version of the template to send, or ``None`` if we can't."""
         for spec in self.specs.values():
             if spec.kind == "container" and spec.dtype not in ("dict", "tuple"):
                 return None
@@ -128,7 +131,7 @@ class Columns:
         return skeleton if is_value([skeleton]) else None
 
     def concatenate(self, path: str, spec: FieldSpec) -> Column:
-        """Concatenate the batches of a column, given the merged spec of all ranks."""
+        """Concatenate a column's batches, using the spec that was merged across all ranks."""
         batches = self._batches[path]
         if spec.kind in ("list", "strings"):
             return list(itertools.chain.from_iterable(batches))
@@ -141,7 +144,7 @@ class Columns:
     def _read_field(
         self, leaf: Any, name: str, path: str, *, is_batch: bool
     ) -> tuple[FieldSpec, Column]:
-        """Return the spec and the rows of a field. Each layout is checked only once."""
+        """Return a field's spec and rows. Each layout is only validated once."""
         layout = None
         if is_batch and type(leaf) is Tensor and not leaf.is_nested:
             layout = (path, leaf.shape, leaf.dtype, leaf.device, leaf.layout)
@@ -158,7 +161,7 @@ class Columns:
         return spec, rows
 
     def _select_unchecked(self, items: list[Any]) -> list[Any]:
-        """Return the items that have a new layout, or none at all."""
+        """Return the items whose layout is ``None`` or hasn't been seen before."""
         selected = []
         for item in items:
             layout = record_layout(item)
@@ -182,13 +185,13 @@ class Columns:
 def merge_specs(
     specs: Mapping[str, FieldSpec], earlier: Mapping[str, FieldSpec], name: str, where: str
 ) -> dict[str, FieldSpec]:
-    """Return specs that cover both inputs, sorted by path, or raise if they're incompatible.
+    """Merge two sets of specs, sorted by path. Raise an error if they're incompatible.
 
     Args:
-        specs: The specs of an output, or of a rank.
+        specs: The specs for one output or one rank.
         earlier: The specs merged so far, if any.
-        name: What an error calls the output.
-        where: What an error calls the earlier outputs.
+        name: How to refer to the output in error messages.
+        where: How to refer to the earlier outputs in error messages.
     """
     earlier = earlier or specs
     merged = {}
@@ -212,7 +215,7 @@ def merge_specs(
 
 
 def rebuild(template: Any, columns: Mapping[str, object], path: str = "") -> Any:
-    """Return the containers of ``template``, with these columns in place of its own."""
+    """Rebuild ``template``, replacing its columns with the ones in ``columns``."""
     if path in columns:
         return columns[path]
     container = open_container(template)
@@ -223,13 +226,14 @@ def rebuild(template: Any, columns: Mapping[str, object], path: str = "") -> Any
 
 
 def _walk(node: Any, path: str, *, is_batch: bool) -> Iterator[tuple[str, Any, Container | None]]:
-    """Yield each node but ``None``, with its path and, unless it is a column, its contents."""
+    """Yield ``(path, node, contents)`` for each non-``None`` node. Columns have no contents."""
     if node is None:
         return
     is_column = type(node) is Tensor or isinstance(node, list)
     if is_batch and type(node) is tuple:
-        # default_collate may put the strings of a batch into a tuple. Other tuples hold fields,
-        # except that one of records is kept whole, so that it can be refused.
+        # default_collate may put a batch's strings in a tuple, so that counts as a column. Other
+        # tuples contain fields, but we keep a tuple of records intact so that we can reject it
+        # later.
         is_column = is_value(node) or may_contain_records(node)
     container = None if is_column else open_container(node)
     yield path, node, container
@@ -239,7 +243,7 @@ def _walk(node: Any, path: str, *, is_batch: bool) -> Iterator[tuple[str, Any, C
 
 
 def _children(node: Any, container: Container, path: str) -> dict[str, Any]:
-    """Return the children by their paths, which also name the fields of registered classes."""
+    """Map paths to a node's children. For registered classes, the paths use the field names."""
     keys: Sequence[object] = container.keys
     if not keys:
         names = node if isinstance(node, Mapping) else getattr(node, "_fields", ())
@@ -251,7 +255,7 @@ def _children(node: Any, container: Container, path: str) -> dict[str, Any]:
 def _to_rows(
     leaf: Any, tensors: list[Tensor], name: str, *, is_batch: bool
 ) -> tuple[FieldSpec, Column]:
-    """Return the spec and the rows of one field of an output, given its checked tensors."""
+    """Return the spec and rows for one output field, given its validated tensors."""
     is_strings = _is_string_array(leaf)
     if is_batch:
         _check_has_rows(leaf, name)
@@ -274,7 +278,7 @@ def _to_rows(
 
 
 def _checked_tensors(leaf: Any, name: str, exchange: Exchange) -> list[Tensor]:
-    """Return the tensors in a field, or raise unless all of the field can be sent."""
+    """Return the tensors in a field. Raise an error if any of its contents can't be sent."""
     if _is_string_array(leaf):
         return []
     try:
@@ -298,7 +302,7 @@ def _checked_tensors(leaf: Any, name: str, exchange: Exchange) -> list[Tensor]:
 def _is_string_array(leaf: Any) -> bool:
     if type(leaf) is not np.ndarray or leaf.dtype.kind not in _STRING_DTYPES:
         return False
-    return is_value(tuple(leaf.flat))  # A tuple is a value only if all its items are strings.
+    return is_value(tuple(leaf.flat))  # For a tuple, is_value requires all items to be strings.
 
 
 def _check_has_rows(leaf: Any, name: str) -> None:
@@ -317,25 +321,28 @@ def _check_has_rows(leaf: Any, name: str) -> None:
 
 
 def _may_contain_fields(leaf: Any) -> bool:
-    """Return whether a leaf is a sequence whose items may as well be the fields of a batch."""
+    """Return whether a leaf is a sequence whose items could be fields rather than samples."""
     if isinstance(leaf, (Tensor, np.ndarray)) or not leaf:
         return False
     if isinstance(leaf, tuple):
         return not is_value(leaf)
-    # default_collate puts fields into a list: each is a tensor, or a tuple of strings.
+    # default_collate returns fields as a list, where each field is a tensor or a tuple of strings.
     has_only_strings = all(type(item) is tuple and is_value(item) for item in leaf)
     return has_only_strings or not may_contain_records(leaf)
 
 
 def _padding_invariant_key(spec: FieldSpec) -> object:
-    """Return what padding cannot change. Unlike the number, the text "nan" equals itself."""
+    """Return a key for comparing specs, ignoring sizes that padding can change.
+
+    The padding value is converted to a string, because NaN doesn't equal itself.
+    """
     if spec.padding is None:
         return spec
     return spec.kind, spec.dtype, len(spec.row_shape), str(spec.padding)
 
 
 def _padding_in_dtype(spec: FieldSpec) -> Tensor:
-    # Unlike torch.tensor, NumPy keeps all the digits of a float.
+    # Go through NumPy, because torch.tensor would round a Python float to the default dtype.
     return torch.from_numpy(np.array(spec.padding)).to(getattr(torch, spec.dtype))
 
 

@@ -1,7 +1,8 @@
 """Reads the sample ids, drops duplicate samples and computes the order of the remaining rows.
 
-All kinds of ids become one NumPy vector, so that no later step loops over them in Python. Its dtype
-is int64, or ``object`` for strings and for larger integers.
+The ids are always converted to a single NumPy vector, so that later steps don't have to loop over
+them in Python. Its dtype is int64, or ``object`` for strings and for integers that don't fit in
+int64.
 """
 
 from __future__ import annotations
@@ -23,15 +24,17 @@ Vector = NDArray[Any]
 
 
 class RowSelection(NamedTuple):
-    """What becomes of each row. A *duplicate* is a row on any rank whose id occurred earlier.
+    """Specifies which rows to keep, and how to sort them.
+
+    A *duplicate* is a row, on any rank, whose id already appeared in an earlier row.
 
     Args:
-        is_first: Whether each row of this rank is the first row of its id.
-        order: The indices that sort the first rows of all ranks, once they are concatenated.
-        duplicate_ids: The id of each duplicate.
-        duplicate_ranks: The rank that has each duplicate.
-        first_ranks: For each duplicate, the rank that has the first row of its id.
-        positions: For each duplicate, the position of its id in the result.
+        is_first: For each of this rank's rows, whether it's the first one with its id.
+        order: The indices that sort the kept rows after they're concatenated across ranks.
+        duplicate_ids: Each duplicate's id.
+        duplicate_ranks: The rank that each duplicate is on.
+        first_ranks: For each duplicate, the rank that has the first row with the same id.
+        positions: For each duplicate, where its id appears in the result.
     """
 
     is_first: Vector
@@ -43,7 +46,7 @@ class RowSelection(NamedTuple):
 
 
 def select_rows(ids: Vector, counts: list[int], rank: int) -> RowSelection:
-    """Find the first row of each id, given the ids of all ranks and the number on each rank."""
+    """Find the first row with each id, given all ranks' ids and how many came from each rank."""
     firsts = _find_first_occurrences(ids)
     is_first = np.zeros(len(ids), dtype=bool)
     is_first[firsts] = True
@@ -51,7 +54,7 @@ def select_rows(ids: Vector, counts: list[int], rank: int) -> RowSelection:
     positions = ids[firsts].searchsorted(ids[duplicates])
     ends = np.cumsum(counts)
     first_ranks = ends.searchsorted(firsts[positions], side="right")
-    # Duplicates aren't sent, so the later rows move forward.
+    # Duplicates aren't sent, so shift the remaining indices down to close the gaps.
     firsts -= duplicates.searchsorted(firsts)
     return RowSelection(
         is_first=np.split(is_first, ends)[rank],
@@ -64,7 +67,7 @@ def select_rows(ids: Vector, counts: list[int], rank: int) -> RowSelection:
 
 
 def _find_first_occurrences(ids: Vector) -> Vector:
-    """Return the indices of ``np.unique(ids, return_index=True)``, with two copies fewer."""
+    """Return the same indices as ``np.unique(ids, return_index=True)``, with two fewer copies."""
     order = ids.argsort(kind="stable")
     sorted_ids = ids[order]
     is_new = np.ones(len(ids), dtype=bool)
@@ -73,7 +76,7 @@ def _find_first_occurrences(ids: Vector) -> Vector:
 
 
 def read_ids(ids: object) -> Vector:
-    """Return the argument ``ids`` as a vector."""
+    """Convert the ``ids`` argument to a vector."""
     if isinstance(ids, str):
         raise SampleError(f"expected a list of ids, got {ids!r}", ID_PER_ROW_HINT)
     vectors = [np.empty(0, dtype=np.int64)]
@@ -90,10 +93,10 @@ def read_ids(ids: object) -> Vector:
 def _flatten(ids: Any) -> Iterator[Any]:
     """Yield integers, strings, and vectors of signed integers."""
     if isinstance(ids, Tensor):
-        # NumPy has no bf16, and a float is refused below.
+        # NumPy doesn't support bf16, so convert floats to a list. They're rejected below.
         ids = ids.tolist() if ids.is_floating_point() else ids.numpy(force=True)
     if type(ids) is np.ndarray and ids.dtype.kind == "i":
-        yield ids.flatten()  # This copies, because a generator may refill the same memory.
+        yield ids.flatten()  # Makes a copy, in case a generator reuses the same buffer.
     elif type(ids) is int:
         yield ids
     elif isinstance(ids, (str, Path)):
@@ -103,6 +106,6 @@ def _flatten(ids: Any) -> Iterator[Any]:
     elif isinstance(ids, (list, tuple, range, KeysView, Iterator)):
         for item in ids:
             yield from _flatten(item)
-    elif ids is not None:  # None stands for a step without an output.
+    elif ids is not None:  # None means that the step had no output.
         problem = f"expected integers or strings as ids, got {type(ids).__name__}"
         raise SampleError(problem, ID_PER_ROW_HINT)

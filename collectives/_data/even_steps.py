@@ -1,8 +1,8 @@
 """Makes a data loop end at the same step on all ranks, even if they have uneven inputs.
 
-A rank that runs out of batches would leave the others waiting in the next exchange. The ranks
-therefore agree on the number of steps: before the loop if all loaders have a length, and before
-every step otherwise.
+A rank that runs out of batches would leave the others waiting in their next exchange. To prevent
+that, the ranks agree on the number of steps. They do this once before the loop if every loader has
+a length, and before each step otherwise.
 """
 
 from __future__ import annotations
@@ -29,8 +29,8 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 Mode = Literal["min_size", "max_size"]
 
-_EXHAUSTED: Final = object()  # None cannot be the sentinel, because it is a valid batch.
-_UNSIZED: Final = -1  # Stands in for the length of a loader without len().
+_EXHAUSTED: Final = object()  # We can't use None as the sentinel, since it's a valid batch.
+_UNSIZED: Final = -1  # The length we use for a loader that doesn't have len().
 
 
 @overload
@@ -59,45 +59,46 @@ def even_steps(
 ) -> Iterable[T | None]:
     """Wrap ``loader`` so that it yields the same number of batches on every rank.
 
-    A wrapped ``DataLoader`` is still an instance of its class. Lightning and Fabric therefore add
-    their ``DistributedSampler``, reshuffle it every epoch and checkpoint its state as usual.
+    A wrapped ``DataLoader`` is still an instance of its original class, so Lightning and Fabric
+    will add their ``DistributedSampler``, reshuffle every epoch and checkpoint its state as usual.
 
-    All ranks must iterate, with the same ``mode``. If all loaders have a length, the ranks agree on
-    the number of steps when the loop starts, and ``len()`` returns that number. Before the first
-    loop, ``len()`` is itself a collective call. If a loader has no length, reads an
-    ``IterableDataset`` or can resume in mid-epoch (it has ``load_state_dict``), the ranks agree
-    before every step. An agreement takes ``ceil(log3(world_size))`` small CPU exchanges and does
-    not synchronize the device.
+    Every rank must iterate over its loader, using the same ``mode``. If all the loaders have a
+    length, the ranks agree on the number of steps when the loop starts, and ``len()`` returns that
+    number. Calling ``len()`` before the first loop is itself a collective operation. If any loader
+    has no length, reads from an ``IterableDataset`` or can resume mid-epoch (i.e. has
+    ``load_state_dict``), the ranks check with each other before every step instead. Each check
+    takes ``ceil(log3(world_size))`` small CPU exchanges and doesn't synchronize the device.
 
     Some stateful loaders and ``IterableDataset`` classes only start a new epoch once they're
-    exhausted. With ``mode="min_size"``, a rank therefore reads and discards its extra batches at
-    the end of the loop if the loader or its dataset has ``load_state_dict``. This takes time if the
-    lengths differ a lot. torchdata's ``StatefulDataLoader`` only needs it for such a dataset.
-    Without a length, the data might be endless, so it's never read to the end. In that case you get
-    a warning for a stateful loader other than torchdata's, but not for a stateful dataset.
+    exhausted. So with ``mode="min_size"``, if the loader or its dataset has ``load_state_dict``,
+    each rank reads and discards its extra batches at the end of the loop. This can be slow if the
+    lengths differ a lot. For torchdata's ``StatefulDataLoader``, it's only necessary if the dataset
+    is one of these stateful ``IterableDataset`` classes. Data without a length might be infinite,
+    so it's never read to the end. In that case, you get a warning for a stateful loader other than
+    torchdata's, but not for a stateful dataset.
 
-    Break out of the loop on all ranks at the same step, or on none. A rank that alone breaks out
-    fails the job by the next step of its peers. To stop all ranks on a condition that only one of
-    them observes, end that rank's iterator::
+    If you break out of the loop, do so on all ranks at the same step. If only one rank breaks out,
+    the job will fail by the time its peers reach their next step. To stop every rank on a condition
+    that only one of them can see, end that rank's iterator instead::
 
         even_steps(itertools.takewhile(lambda _: not done(), loader), exchange)
 
     Args:
         loader: This rank's ``DataLoader``, or any other iterable.
-        exchange: An exchange over the ranks that step together.
-        mode: With ``"min_size"``, the loop ends as soon as one rank runs out of batches. With
-            ``"max_size"``, it ends when all have. An exhausted rank then gets ``None`` and must
-            still take part in the step's exchanges, for example with zeros. The loader of an
-            ``IterableDataset`` then has no ``len()``. A Trainer skips the training step of a batch
-            that is ``None``, so use ``"min_size"`` for its training loader. The names are those of
-            Lightning's ``CombinedLoader`` modes.
+        exchange: An Exchange over the ranks that need to stay in step.
+        mode: With ``"min_size"``, the loop ends as soon as any rank runs out of batches. With
+            ``"max_size"``, it continues until every rank has run out. A rank with no batches left
+            gets ``None`` and must still participate in the step's exchanges, e.g. by sending zeros.
+            In this mode, a loader over an ``IterableDataset`` has no ``len()``. A Trainer skips the
+            training step when the batch is ``None``, so use ``"min_size"`` for its training loader.
+            The names match the modes of Lightning's ``CombinedLoader``.
 
     Returns:
-        An iterable over the batches that also has the attributes of ``loader``.
+        An iterable over the batches, which also exposes ``loader``'s attributes.
 
     Raises:
-        ArgumentError: If ``len(loader)`` does not match the number of batches that it yields, or
-            if ``loader`` is a Lightning ``CombinedLoader``.
+        ArgumentError: If ``len(loader)`` doesn't match the number of batches it yields, or if
+            ``loader`` is a Lightning ``CombinedLoader``.
         ExchangeError: If another rank fails or breaks out of its loop.
 
     Example:
@@ -145,14 +146,16 @@ def _wrap_dataloader(loader: Any, exchange: Exchange, mode: Mode) -> Iterable[An
 
         @property
         def __wrapped__(self) -> Any:
-            # A class is freed only by the garbage collector, so it must not refer to `loader`.
+            # Don't close over `loader` here. That would keep it alive, because classes are only
+            # freed by the cyclic garbage collector.
             return self._steps.__wrapped__
 
         def __reduce__(self) -> tuple[Any, ...]:
             return _wrap_dataloader, (self.__wrapped__, exchange, mode)
 
     view = object.__new__(EvenStepsDataLoader)
-    # Lightning would record ordinary assignments and replay them on the loader that it rebuilds.
+    # Bypass __setattr__, or Lightning would record these assignments and replay them when it
+    # rebuilds the loader.
     object.__setattr__(view, "__dict__", vars(loader))
     object.__setattr__(view, "_steps", _EvenSteps(loader, exchange, mode))
     return view
@@ -167,8 +170,8 @@ class _EvenSteps:
         self._mode = mode
         self._num_steps: int | None = None
         self._is_stream = isinstance(getattr(loader, "dataset", None), IterableDataset)
-        # Whether len() may differ from the number of batches. Once the ranks have agreed on a
-        # length, this tells whether that is so on any of them.
+        # Whether len() might not match the actual number of batches. Once the ranks have agreed on
+        # a length, this is True if that's the case on any rank.
         self._is_length_inexact = self._is_stream or hasattr(loader, "load_state_dict")
         if hasattr(loader, "state_dict") and hasattr(loader, "load_state_dict"):
             # Lightning detects these methods with a protocol check, which bypasses __getattr__.
@@ -190,7 +193,8 @@ class _EvenSteps:
     @disable_compile
     def __iter__(self) -> Iterator[Any]:
         if self._num_steps is None:
-            # This matches the len() call of a progress bar that only some ranks display.
+            # Pair up with a len() call on the other ranks, e.g. from a progress bar that only some
+            # ranks display.
             self._agree_on_length()
         self._num_steps = self._agree_on_length()
         batches = self._start_loader()
@@ -205,13 +209,14 @@ class _EvenSteps:
         if self._is_length_inexact and self._mode == "max_size":
             is_mid_epoch = self._agree("resuming", int(was_exhausted is False))
             if was_exhausted and is_mid_epoch:
-                return iter(())  # The loader would start its next epoch ahead of the other ranks.
+                return iter(())  # Don't let the loader start its next epoch before the other ranks.
         try:
             return iter(loader)
         except StopIteration:
             if was_exhausted is None:
                 raise
-        # Lightning gives all ranks the state of rank 0, which may lie past the end of this loader.
+        # Lightning restores rank 0's loader state on every rank, and that position may be past the
+        # end of this rank's loader.
         loader.next_iter_state = None
         return iter(loader if was_exhausted else ())
 
@@ -222,7 +227,8 @@ class _EvenSteps:
             if batch is _EXHAUSTED:
                 self._raise_wrong_length(length, f"only {index}")
             yield batch
-        # Exhaust the iterator as a plain loop would, because samplers may update their state then.
+        # Exhaust the iterator like an ordinary for loop would, since some samplers update their
+        # state at that point.
         has_extra = length <= num_steps and next(batches, _EXHAUSTED) is not _EXHAUSTED
         if has_extra and self._mode == "max_size":
             self._raise_wrong_length(length, "more")
@@ -236,7 +242,7 @@ class _EvenSteps:
             else:
                 yield batch
                 batch = next(batches, _EXHAUSTED)
-        # A state that is saved now must not resume with the batches that were dropped.
+        # Make sure that resuming from a state saved now won't yield the batches we dropped.
         is_finished = mark_epoch_finished(batches)
         if self._mode == "min_size":
             self._drain(batches, has_more=batch is not _EXHAUSTED, is_finished=is_finished)
@@ -272,7 +278,8 @@ class _EvenSteps:
         raise error
 
     def _agree_on_length(self) -> int:
-        # Lightning stops after len() batches, which must not drop samples if that is an estimate.
+        # Lightning stops after len() batches, so hide the length if it's only an estimate and we
+        # aren't allowed to drop samples.
         hide_length = self._is_stream and self._mode == "max_size"
         length = _UNSIZED
         if not hide_length:
@@ -281,12 +288,12 @@ class _EvenSteps:
 
     @disable_compile
     def _agree(self, topic: str, count: int) -> int:
-        """Return the smallest ("min_size") or largest ("max_size") batch count over all ranks.
+        """Return the smallest ("min_size") or largest ("max_size") batch count across ranks.
 
-        The result is ``_UNSIZED`` if any count is.
+        If any rank's count is ``_UNSIZED``, so is the result.
         """
         exchange = self._exchange
-        # An earlier failure must not get the advice below.
+        # Raise any earlier failure here, since the advice added below wouldn't apply to it.
         exchange._endpoint.communicator.check_ready()
         call_key = CallKey("even_steps", format_arguments(mode=self._mode, topic=topic))
         try:
@@ -307,13 +314,13 @@ class _EvenSteps:
 
 
 def pads_with_none(loader: object) -> bool:
-    """Return whether a loader is the result of ``even_steps`` with ``mode="max_size"``."""
+    """Return whether a loader was wrapped by ``even_steps`` with ``mode="max_size"``."""
     steps = getattr(loader, "_steps", loader)
     return isinstance(steps, _EvenSteps) and steps._mode == "max_size"
 
 
 def loader_length(loader: Any) -> int:
-    """Return the number of batches of a loader, or a negative number if it has no length."""
+    """Return the number of batches in a loader, or a negative number if it has no length."""
     if isinstance(loader, Iterator):  # len(iter(DataLoader(...))) includes consumed batches.
         return _UNSIZED
     try:

@@ -1,18 +1,19 @@
-"""Gathers the outputs of validation, test or prediction, with one row per sample.
+"""Gathers validation, test or prediction outputs from all ranks, with one row per sample.
 
-Each rank first works alone. It splits its outputs into *columns* (``columns.py``), and finds the id
-of each row, which the caller gives or which is its dataset index (``loader_indices.py``). The ranks
-then share a *manifest*, which includes any error so far, so that all ranks raise together. Only
-then do ids and columns travel.
+Each rank starts by working locally. It splits its outputs into *columns* (``columns.py``) and finds
+each row's id, which is either passed by the caller or taken from the dataset index
+(``loader_indices.py``). Next, the ranks exchange *manifests* that describe their outputs and
+include any errors so far, so that all ranks can raise them together. Only then are the ids and
+columns sent.
 
-With 5 samples on 2 ranks, the ids are ``[0, 2, 4]`` and ``[1, 3, 0]``. Rank 1 does not send its
-last row, whose id has occurred before. The rows arrive as 0, 2, 4, 1, 3, and are then sorted
-(``deduplicate.py``). Finally, rank 1 compares its last row with row 0 of the result
-(``row_equality.py``). With ``dst``, only that rank has the result, so rank 1 sends the row there to
-be compared.
+For example, with 5 samples on 2 ranks, the ids are ``[0, 2, 4]`` and ``[1, 3, 0]``. Rank 1 doesn't
+send its last row, because that id is a duplicate. The rows arrive in the order 0, 2, 4, 1, 3 and
+are then sorted (``deduplicate.py``). Finally, rank 1 checks that its last row matches row 0 of the
+result (``row_equality.py``). If ``dst`` is given, only that rank has the result, so rank 1 sends
+the duplicate there for comparison.
 
-The items of a list may be *records* with tensors of any shapes. They travel by field
-(``packing.py``), in one buffer for each dtype and device.
+List items can be *records* that contain tensors of any shape. Records are sent field by field
+(``packing.py``), using one buffer per dtype and device.
 """
 
 from __future__ import annotations
@@ -52,18 +53,18 @@ if TYPE_CHECKING:
 
 
 class _SampleManifest(NamedTuple):
-    """What a rank tells the others before any rows travel.
+    """The summary that each rank sends to the others before sending any rows.
 
     Args:
-        error: The problem and a hint, if this rank has failed.
+        error: The problem and a hint, if this rank failed.
         dataset: A description of the loader's dataset.
-        sampler: The options of the ``DistributedSampler``, if there is one.
-        shard: The ``rank`` and ``num_replicas`` of that sampler.
+        sampler: The ``DistributedSampler``'s options, if there is one.
+        shard: That sampler's ``rank`` and ``num_replicas``.
         is_replicated: Whether ranks with the same ``shard`` are known to load the same samples.
-        specs: The spec of each node of an output, by its path. Empty if this rank has no output.
-        skeleton: The containers of an output, if they are plain data.
+        specs: Maps each path in an output to its spec. Empty if this rank has no outputs.
+        skeleton: An output's container structure, if it's plain data.
         num_rows: The number of rows.
-        has_int64_ids: Whether the ids can travel as a tensor.
+        has_int64_ids: Whether the ids can be sent as a tensor.
     """
 
     error: tuple[str, str] | None = None
@@ -103,71 +104,78 @@ def gather_samples(
     keep: Literal["first"] | None = None,
     dst: SupportsIndex | None = None,
 ) -> Any:
-    """Return the outputs of all ranks, with one row per sample, sorted by id or dataset index.
+    """Gather outputs from all ranks, with one row per sample, sorted by id or dataset index.
 
-    Use it at the end of validation, test or prediction, with either ``ids`` or ``loader``. All
-    ranks must call it. They may have different numbers of batches, or none.
-    A sample that occurs more than once, for example as a sampler's padding, gets its first row on
-    the lowest rank, and its other rows are compared with that row. A sample that no rank has
-    evaluated has no row.
+    Call this on every rank at the end of validation, testing or prediction, passing either ``ids``
+    or ``loader``. The ranks can have different numbers of batches, or none at all. If a sample
+    appears more than once (e.g. because the sampler padded the dataset), its first row on the
+    lowest rank is kept, and the duplicates are checked against that row. Samples that weren't
+    evaluated on any rank don't appear in the result.
 
     Args:
-        outputs: This rank's output for each batch, or ``None`` for a step without an output. An
-            output is a tensor or a NumPy array of shape ``(batch, *)``, a list with one item per
-            sample, a tuple with one string per sample, or a nested mapping, tuple, dataclass or
-            registered pytree of those. An item is a string, a ``Path``, a number, or a plain dict,
-            list or tuple that may also contain tensors and numeric arrays of any shapes, like the
-            records of a detection model. A list of bare tensors and a tuple of dicts with the same
-            keys are refused, because their items could be samples or fields.
-        exchange: An Exchange over the ranks that divide the samples.
-        ids: An integer or a string for each row, which identifies its sample **among those of all
-            ranks**. Pass a list, a tensor or an array, or a list with one of those for each batch.
-            This works with any source of data. To get the sorted ids, put them into the outputs.
-            Tensors and arrays of signed integers are the fastest.
-        loader: The ``DataLoader`` that yielded the batches, whose dataset indices then are the ids.
-            It must be a Trainer's ``val_dataloaders``, ``test_dataloaders`` or
-            ``predict_dataloaders``, or have made a full pass. All ranks must have the same
-            map-style dataset, and divide it with a ``DistributedSampler``, with
-            :func:`~collectives.distributed_sampler`, or with lists of indices that do not overlap.
-            Without a Trainer, the sampler may shuffle only if its epoch stays 0, which rules out a
-            loader that Fabric has set up. Neither ``collate_fn`` nor the step may reorder the
-            samples of a batch. With ``batch_size=None``, an output is a single row, of shape
-            ``(*)``.
-        padding_value: If the rows of a tensor or a numeric array differ in shape between batches
-            or ranks, fill the end of each dimension with this value. A dict gives a value for each
-            field, by its innermost key, as in ``{"input_ids": pad_id, "attention_mask": 0}``.
-        keep: With ``"first"`` on all ranks, rows with the same id may differ, and are not
-            compared. By default, the rows must be equal, and NaN equals NaN. A floating-point
-            number ``x`` may be off by ``tolerance * (abs(x) + scale)``, where ``scale`` is the
-            largest magnitude in its row, but at most 1. The tolerance is 1.6e-2 for bfloat16, 2e-3
-            for float16, 1e-4 for float32 and 1e-12 for float64. Python floats count as float32 if
-            that dtype holds them exactly.
-        dst: The only rank that gets the result, counted as in :meth:`Exchange.gather`. By default,
-            every rank gets it. The other ranks still receive the ids, and they raise errors or warn
-            together with ``dst``. With more than 3 ranks, some of them also forward the rows of up
-            to half of the ranks. Unless ``keep="first"``, ``dst`` also receives the duplicate rows
-            so that it can compare them.
+        outputs: This rank's outputs, one per batch. Use ``None`` for a step with no output. Each
+            output can be a tensor or NumPy array of shape ``(batch, *)``, a list with one item per
+            sample, a tuple with one string per sample, or any nesting of these in mappings, tuples,
+            dataclasses or registered pytrees. A list item can be a string, a ``Path``, a number, or
+            a plain dict, list or tuple. These containers may also include tensors and numeric
+            arrays of any shape, e.g. a detection model's predictions for one image. Lists of bare
+            tensors, and tuples of dicts that all have the same keys, are rejected because their
+            items could be either samples or fields.
+        exchange: An Exchange over the ranks that the samples are split across.
+        ids: An integer or string for each row that uniquely identifies its sample **across all
+            ranks**. Pass a list, tensor or array, or a list with one of these per batch. This works
+            with any data source. If you want the sorted ids back, include them in the outputs.
+            Signed integer tensors and arrays are the fastest.
+        loader: The ``DataLoader`` that produced the batches. Its dataset indices are used as the
+            ids. It must either be one of a Trainer's ``val_dataloaders``, ``test_dataloaders`` or
+            ``predict_dataloaders``, or have completed a full pass. All ranks must have the same
+            map-style dataset, and split it using a ``DistributedSampler``,
+            :func:`~collectives.distributed_sampler` or non-overlapping lists of indices. Without a
+            Trainer, shuffling is only supported if the sampler's epoch stays at 0, which rules out
+            shuffled loaders that were set up by Fabric. Neither ``collate_fn`` nor your step may
+            reorder the samples within a batch. With ``batch_size=None``, each output is a single
+            row of shape ``(*)``.
+        padding_value: If the rows of a tensor or numeric array have different shapes across batches
+            or ranks, pad the end of each dimension with this value. To set it per field, pass a
+            dict indexed by each field's innermost key, e.g.
+            ``{"input_ids": pad_id, "attention_mask": 0}``.
+        keep: Pass ``"first"`` on all ranks to skip the duplicate check and allow rows with the same
+            id to differ. By default, they must be equal, with NaNs treated as equal. A
+            floating-point value ``x`` may differ by up to ``tolerance * (abs(x) + scale)``, where
+            ``scale`` is the largest magnitude in its row, capped at 1. The tolerance is 1.6e-2 for
+            bfloat16, 2e-3 for float16, 1e-4 for float32 and 1e-12 for float64. Python floats are
+            treated as float32 if float32 can represent them exactly.
+        dst: Only return the result on this rank, numbered as in :meth:`Exchange.gather`. By
+            default, every rank gets the result. The other ranks still receive the ids, and get the
+            same errors and warnings as ``dst``. With more than 3 ranks, some of them also relay
+            rows from up to half of the ranks. Unless ``keep="first"``, ``dst`` also receives the
+            duplicate rows so that it can compare them.
 
     Returns:
-        The structure of one output, or ``None`` if no rank has an output. Tensors and arrays have
-        the shape ``(samples, *)`` and stay on their kind of device. Lists have one item per sample.
-        Nothing requires grad; for a differentiable result, use :meth:`Exchange.all_gather`.
-        With ``dst``, all other ranks get ``None``.
+        An object with the same structure as a single output, or ``None`` if no rank has any
+        outputs. Tensors and arrays have shape ``(samples, *)`` and stay on the same type of device.
+        Lists have one item per sample. The result doesn't require grad, so use
+        :meth:`Exchange.all_gather` if you need it to be differentiable. If ``dst`` is given, all
+        other ranks get ``None``.
 
     Raises:
-        ArgumentError: Before anything is sent, if ``keep`` is invalid or ``dst`` is out of range.
-        ArgumentError: On all ranks, if the outputs of any rank do not match its ids or batches,
-            differ in structure, dtype or the shape of a row, or contain a ``ShardedTensor``; if a
-            rank has no output, and the outputs of other ranks have containers other than dicts and
-            tuples; if the order of ``loader`` is not certain; if ``even_steps`` has dropped some of
-            its batches; if the loaders differ in their samplers or in the lengths of their
-            datasets; or if at least a third of all rows repeat an id, and at least as many rows as
-            there are ranks differ from the first row of their id.
-        ExchangeError: Communication failed, or the ranks differ in ``keep`` or ``dst``.
+        ArgumentError: If ``keep`` is invalid or ``dst`` is out of range. This is raised before
+            anything is sent.
+        ArgumentError: If any rank's outputs don't match its ids or batches, contain a
+            ``ShardedTensor``, or are inconsistent in structure, dtype or row shape. Also if one
+            rank has no outputs while the others use containers other than dicts and tuples. Raised
+            on all ranks.
+        ArgumentError: If the order of ``loader``'s samples can't be determined, ``even_steps``
+            dropped some of its batches, or the ranks' loaders have different samplers or dataset
+            lengths. Raised on all ranks.
+        ArgumentError: If at least a third of all rows are duplicates, and the number of duplicates
+            that don't match their first row is at least the number of ranks. Raised on all ranks.
+        ExchangeError: If communication fails, or if ``keep`` or ``dst`` differs across ranks.
 
     Warns:
-        UserWarning: In all other cases in which rows differ from the first row of their id. Such
-            rows may be padding, under a random model or in a wider batch, and are dropped.
+        UserWarning: If duplicates don't match their first row, but not enough of them to raise the
+            error above. They're dropped, since they may just be padding samples that went through a
+            stochastic model or were in a wider batch.
 
     Example:
         >>> def program(adapter):
@@ -186,7 +194,8 @@ def gather_samples(
         >>> simulate(2, program)
         [tensor([ 0, 10, 20, 30]), None]
 
-    Source: Accelerate's ``gather_for_metrics``, which also removes the padding, batch by batch.
+    Source: Accelerate's ``gather_for_metrics``, which also removes padding, but one batch at a
+    time.
     """
     if keep not in (None, "first"):
         raise rank_error(exchange, NAME, f"keep must be None or 'first', got {keep!r}")
@@ -199,7 +208,7 @@ def gather_samples(
         manifest, local_ids = _read_local_outputs(outputs, ids, loader, columns, exchange)
     except SampleError as error:
         manifest = _SampleManifest(error=error.args)
-    except Exception as error:  # noqa: BLE001 - The others would wait for a rank that raises alone.
+    except Exception as error:  # noqa: BLE001 - Raising on just this rank would hang the others.
         cause = error
         problem = f"cannot read the arguments: {type(error).__name__}: {error}"
         manifest = _SampleManifest(error=(problem, ""))
@@ -212,22 +221,24 @@ def gather_samples(
         specs, skeleton = _find_structure(manifests)
         counts = [other.num_rows for other in manifests]
         selection = select_rows(_gather_ids(local_ids, manifests, exchange), counts, exchange.rank)
-        # Only a DistributedSampler is known to repeat a sample under the same index.
+        # An index that appears on two ranks is only guaranteed to be the same sample if it came
+        # from a DistributedSampler.
         if loader is not None and manifest.shard is None:
             _check_no_overlap(selection)
     except SampleError as error:
         raise rank_error(exchange, NAME, *error.args) from cause
 
-    del local_ids  # For narrow rows, the ids are a large share of the memory.
+    del local_ids  # If the rows are small, the ids take up much of the memory.
     is_receiver = dst in (None, exchange.rank)
     should_compare = keep is None and len(selection.duplicate_ids) > 0
     results = {}
     differences: dict[int, str] = {}
-    # The widest column goes first, so that its copies do not add to the results of the others.
+    # Gather the widest column first to reduce peak memory. That way, its temporary copies don't
+    # coexist with the other columns' results.
     for path, spec in sorted(specs.items(), key=lambda item: -math.prod(item[1].row_shape)):
         if spec.kind == "container":
             continue
-        # Each step replaces the rows, which frees the copy before it.
+        # Reassign `rows` at each step, so that the previous copy is freed.
         rows = columns.concatenate(path, spec)
         duplicates = _take(rows, np.flatnonzero(~selection.is_first))
         if len(duplicates) > 0:
@@ -247,13 +258,13 @@ def gather_samples(
     )
 
 
-# ---- what each rank does alone -------------------------------------------------------------------
+# ---- local steps ---------------------------------------------------------------------------------
 
 
 def _read_local_outputs(
     outputs: Sequence[Any], ids: object, loader: Any, columns: Columns, exchange: Exchange
 ) -> tuple[_SampleManifest, Vector]:
-    """Append the outputs to ``columns``, and return this rank's manifest and the id of each row."""
+    """Append the outputs to ``columns``, and return this rank's manifest and row ids."""
     if not isinstance(outputs, (list, tuple)):
         problem = f"expected a list of outputs, got {type(outputs).__name__}"
         raise SampleError(problem, "append one output per batch, or pass a single one as [output]")
@@ -317,11 +328,11 @@ def _read_with_loader(
     return manifest, read_ids(indices)
 
 
-# ---- what all ranks do together ------------------------------------------------------------------
+# ---- collective steps ----------------------------------------------------------------------------
 
 
 def _encode_manifest(manifest: _SampleManifest) -> bytes:
-    """Encode a manifest as plain lists and tuples, because no class can travel."""
+    """Encode a manifest as plain lists and tuples, since we can't send custom classes."""
     fields = manifest._asdict()
     fields["specs"] = {path: tuple(spec) for path, spec in manifest.specs.items()}
     return encode_values([list(fields.values())])
@@ -335,7 +346,7 @@ def _decode_manifest(message: bytes, exchange: Exchange) -> _SampleManifest:
 
 
 def _check_manifests(manifests: list[_SampleManifest]) -> None:
-    """Check that no rank has failed, and that an index means the same sample on all of them."""
+    """Check that no rank failed, and that dataset indices refer to the same samples everywhere."""
     first = manifests[0]
     for rank, other in enumerate(manifests):
         if other.error is not None:
@@ -356,7 +367,7 @@ def _check_manifests(manifests: list[_SampleManifest]) -> None:
     if first.shard is None:
         return
 
-    # Each of the DistributedSampler's shards must be present, and not duplicated by accident.
+    # Every DistributedSampler shard must be present, with no accidental duplicates.
     _, num_replicas = first.shard
     shards = [manifest.shard[0] for manifest in manifests if manifest.shard is not None]
     if all(manifest.is_replicated for manifest in manifests):
@@ -365,7 +376,7 @@ def _check_manifests(manifests: list[_SampleManifest]) -> None:
         return
     problem = f"expected each rank of {first.sampler} once, got {shards!s:.80}"
     hint = "pass an Exchange over the ranks that divide the dataset"
-    if len(manifests) < num_replicas:  # With ids=, the missing samples would go unnoticed.
+    if len(manifests) < num_replicas:  # Don't suggest ids=, which would hide the missing samples.
         raise SampleError(
             f"{problem}, so samples are missing",
             f"{hint}, and start all {num_replicas} of them. Under SLURM, --ntasks-per-node must"
@@ -375,7 +386,7 @@ def _check_manifests(manifests: list[_SampleManifest]) -> None:
 
 
 def _find_structure(manifests: list[_SampleManifest]) -> tuple[Mapping[str, FieldSpec], Any]:
-    """Return the specs that cover all outputs, and the skeleton for a rank that has no output."""
+    """Return the merged specs for all outputs, and a skeleton for ranks with no outputs."""
     specs: Mapping[str, FieldSpec] = {}
     skeleton = None
     idle_ranks = []
@@ -394,7 +405,7 @@ def _find_structure(manifests: list[_SampleManifest]) -> tuple[Mapping[str, Fiel
 
 
 def _gather_ids(local_ids: Vector, manifests: list[_SampleManifest], exchange: Exchange) -> Vector:
-    """Concatenate the ids of all ranks."""
+    """Concatenate the ids from all ranks."""
     if all(manifest.has_int64_ids for manifest in manifests):
         return _gather_tensor(torch.from_numpy(local_ids), exchange, dst=None).numpy()
     lines = _gather_json_lines(json.dumps(local_ids.tolist()).encode(), exchange, dst=None)
@@ -421,7 +432,7 @@ def _check_no_overlap(selection: RowSelection) -> None:
 def _compare_duplicates(
     duplicates: Column, result: Column, selection: RowSelection, exchange: Exchange, dst: int | None
 ) -> list[int]:
-    """Return the indices of the duplicates that this rank compared and found to differ."""
+    """Compare this rank's share of the duplicates, and return the indices of any mismatches."""
     comparing_ranks = selection.duplicate_ranks
     if dst is not None:
         comparing_ranks = np.full_like(comparing_ranks, dst)
@@ -451,10 +462,11 @@ def _report_differences(
         " f'{shard}/{key}', and clear the outputs before each pass. If samples do repeat, and"
         ' differ only by chance or rounding, pass keep="first"',
     )
-    # Padded rows differ under a random model, or in a batch of another width. Accelerate pads up to
-    # a batch for each rank, which is usually a small share of all rows.
+    # A few mismatches only get a warning, since padding samples can give different results with a
+    # stochastic model or a different batch width. Accelerate pads by up to one batch per rank,
+    # which is usually a small fraction of all rows.
     duplicates_per_id = len(selection.duplicate_ids) / len(selection.order)
-    if count >= exchange.size and duplicates_per_id >= 0.5:  # A third of the rows are duplicates.
+    if count >= exchange.size and duplicates_per_id >= 0.5:  # I.e. a third of all rows.
         raise error
     warnings.warn(str(error), stacklevel=1)
 
@@ -463,13 +475,13 @@ def _take(column: Column, rows: Vector) -> Column:
     if isinstance(column, list):
         return [column[row] for row in rows.tolist()]
     index = torch.from_numpy(rows)
-    if column.is_cpu and column.dim() > 1:  # index_select refuses vectors of uint16 and the like.
-        return column.index_select(0, index)  # This copies whole rows, which is much faster.
+    if column.is_cpu and column.dim() > 1:  # index_select rejects 1-D tensors of uint16, etc.
+        return column.index_select(0, index)  # Much faster, since it copies entire rows.
     return column[index]
 
 
 def _gather(rows: Column, exchange: Exchange, dst: int | None) -> Column:
-    """Concatenate the rows of all ranks. With ``dst``, the other ranks get no rows."""
+    """Concatenate the rows from all ranks. If ``dst`` is given, the other ranks get no rows."""
     if isinstance(rows, list):
         return _gather_list(rows, exchange, dst)
     return _gather_tensor(rows, exchange, dst)
@@ -477,18 +489,18 @@ def _gather(rows: Column, exchange: Exchange, dst: int | None) -> Column:
 
 def _gather_tensor(rows: Tensor, exchange: Exchange, dst: int | None) -> Tensor:
     if dst is None and not rows.is_cpu:
-        return exchange.all_gather(rows)  # NCCL's own all-gather doesn't connect every pair.
+        return exchange.all_gather(rows)  # NCCL's all-gather avoids connecting every pair of ranks.
     return relay_gather(exchange, NAME, rows, dst)
 
 
 def _gather_json_lines(line: bytes, exchange: Exchange, dst: int | None) -> list[bytes]:
-    """Return the JSON of each rank, which has no line break. In a tensor, it may have any size."""
+    """Gather one line of JSON from each rank. We send it as a tensor to avoid any size limit."""
     payload = torch.frombuffer(bytearray(line + b"\n"), dtype=torch.uint8)
     return _gather_tensor(payload, exchange, dst).numpy().tobytes().splitlines()
 
 
 def _gather_list(local_rows: list[Any], exchange: Exchange, dst: int | None) -> list[Any]:
-    """Concatenate the values or records of all ranks."""
+    """Concatenate the values or records from all ranks."""
     packed = pack(local_rows)
     flat = flatten_checked(exchange, NAME, packed)
     lines = _gather_json_lines(encode_tree(packed, flat), exchange, dst)
@@ -503,7 +515,7 @@ def _gather_list(local_rows: list[Any], exchange: Exchange, dst: int | None) -> 
 def _gather_packed(
     tensors: list[Tensor], trees: list[IncomingTree], exchange: Exchange, dst: int | None
 ) -> Iterator[Tensor]:
-    """Return the tensors of all ``trees`` in turn, with one gather for each device and dtype."""
+    """Return every tree's tensors in order, using one gather per device and dtype."""
     local_tensors = defaultdict(list)
     for x in tensors:
         local_tensors[x.is_cpu, str(x.dtype)].append(x.flatten())
@@ -516,12 +528,13 @@ def _gather_packed(
             lengths[kind].append(math.prod(spec.shape))
 
     pieces = {}
-    # A rank that receives no trees must also join the gathers for the dtypes of the other ranks.
+    # Every rank has to participate in the gather for every dtype, even if it doesn't receive any
+    # trees.
     for kind in sorted(set(exchange.all_gather(list(local_tensors)))):
         is_cpu, dtype_name = kind
         dtype = getattr(torch, dtype_name.removeprefix("torch."))
         empty = torch.empty(0, dtype=dtype, device="cpu" if is_cpu else exchange.device)
         buffer = _gather_tensor(cat([empty, *local_tensors[kind]]), exchange, dst)
         pieces[kind] = iter(buffer.split_with_sizes(lengths[kind]))
-    # Without the copy, saving one record would save the whole buffer.
+    # Clone the views. Otherwise, saving a single record would save the entire buffer.
     return (next(pieces[kind]).view(shape).clone() for kind, shape in incoming)

@@ -1,8 +1,8 @@
 """Recovers the dataset indices of the batches that a loader yielded, or raises if it can't.
 
-A loader keeps no record of its last pass, so its sampler is iterated again. The second iteration
-gives the same indices only for the few classes that this module knows, and tells which batch
-belongs to which output only if no output is missing. Everything else is refused.
+A loader doesn't record which indices it used, so we iterate over its sampler again. We can only
+rely on getting the same indices from the few sampler classes this module recognizes, and we can
+only match batches to outputs if no output is missing. In all other cases, we raise an error.
 """
 
 from __future__ import annotations
@@ -31,29 +31,31 @@ PASS_IDS_HINT = (
     "pass ids= instead of loader=, with an integer or a string that identifies each sample"
 )
 
-# Lightning's DistributedSamplers, whose "dataset" wraps the sampler that they divide.
+# Lightning's DistributedSampler subclasses. Their "dataset" wraps the sampler that they split
+# across ranks.
 _DISTRIBUTED_SAMPLER_WRAPPERS = ("DistributedSamplerWrapper", "UnrepeatedDistributedSamplerWrapper")
 
 
 def find_indices(
     outputs: Sequence[Any], loader: Any, adapter: Adapter
 ) -> tuple[list[int | list[int]], DistributedSampler[Any] | None]:
-    """Return the index or the indices of each step, and the ``DistributedSampler``, if any.
+    """Return each step's index or indices, and the ``DistributedSampler`` if there is one.
 
     Raises:
-        SampleError: If it is not certain that these are the steps that gave ``outputs``.
+        SampleError: If we can't be sure that these are the steps that produced ``outputs``.
     """
     sampler = _find_sampler(loader)
     distributed = _check_sampler(sampler)
-    # Only a runtime that runs the loop itself knows when the pass began, and where it stopped.
+    # We can only tell when the pass started and where it stopped if the framework runs the loop.
     scheduled = adapter.count_batches(loader)
 
     if distributed is not None and distributed.shuffle and scheduled is None:
-        # Fabric's wrapper sets a new epoch for each pass, so only the first pass would be accepted.
+        # Fabric's wrapper advances the epoch on every pass. Always reject it, rather than accepting
+        # the first pass and failing on the second.
         inner = inspect.unwrap(loader)
         is_from_fabric = unwrap_lightning_data(inner) is not inner
-        # A Trainer starts the workers of its training loader before set_epoch, even for epoch 0.
-        # Only a runtime that runs the loop overrides this hook.
+        # A Trainer starts its training loader's workers before calling set_epoch, so even epoch 0
+        # can't be trusted. Only adapters for frameworks that run the loop override count_batches.
         runs_loop = type(adapter).count_batches is not Adapter.count_batches
         may_be_reshuffled = distributed.epoch != 0 or runs_loop or is_from_fabric
         if may_be_reshuffled:
@@ -67,7 +69,7 @@ def find_indices(
 
 
 def describe_dataset(dataset: Any) -> str:
-    """Describe what can be compared between ranks without loading a sample."""
+    """Describe a dataset without loading any samples, so that ranks can compare their datasets."""
     if not isinstance(dataset, Subset):
         return f"{len(dataset)} samples"
     indices = np.asarray(dataset.indices, dtype=np.int64)
@@ -76,9 +78,9 @@ def describe_dataset(dataset: Any) -> str:
 
 
 def unwrap_lightning_data(wrapper: Any) -> Any:
-    """Return the loader or sampler in a wrapper of Lightning's that keeps its order.
+    """Unwrap a loader or sampler from one of Lightning's order-preserving wrappers.
 
-    Any other object is returned as it is, and so is a wrapper whose attribute has been renamed.
+    Any other object is returned unchanged, as is a wrapper whose attribute Lightning has renamed.
     """
     attributes = {  # private Lightning API
         "_FabricDataLoader": "_dataloader",
@@ -90,9 +92,9 @@ def unwrap_lightning_data(wrapper: Any) -> Any:
 
 
 def _find_sampler(loader: Any) -> Any:
-    """Return the sampler that yields the keys of one step of a loader."""
+    """Return the sampler that yields a loader's dataset keys for each step."""
     loader = unwrap_lightning_data(loader)
-    if hasattr(loader, "__wrapped__"):  # even_steps keeps the order.
+    if hasattr(loader, "__wrapped__"):  # even_steps preserves the order.
         return _find_sampler(loader.__wrapped__)
     if not _iterates_like(loader, DataLoader):
         raise SampleError(
@@ -108,7 +110,7 @@ def _find_sampler(loader: Any) -> Any:
 
 
 def _check_sampler(sampler: Any) -> DistributedSampler[Any] | None:
-    """Raise unless all passes of an epoch are alike. Return the ``DistributedSampler``, if any."""
+    """Check that a sampler's order is reproducible. Return its ``DistributedSampler``, if any."""
     name = type(sampler).__name__
     if _iterates_like(sampler, BatchSampler):
         return _check_sampler(sampler.sampler)
@@ -133,7 +135,7 @@ def _to_indices(keys: Any) -> int | list[int]:
 
 
 def _check_count(outputs: Sequence[Any], count: int) -> None:
-    # With mode="max_size", even_steps appends steps that have no batch.
+    # With mode="max_size", even_steps adds extra steps with no batch, so allow trailing Nones.
     has_too_many = any(output is not None for output in outputs[count:])
     if len(outputs) < count or has_too_many:
         raise SampleError(
@@ -146,9 +148,9 @@ def _check_count(outputs: Sequence[Any], count: int) -> None:
 
 
 def _check_nothing_dropped(outputs: Sequence[Any], count: int, loader: Any) -> None:
-    """Raise if ``even_steps`` has ended the loop before the sampler's ``count`` batches."""
+    """Raise an error if ``even_steps`` ended the loop before the sampler's ``count`` batches."""
     if not outputs:
-        return  # Before its first loop, the len() of such a loader would communicate.
+        return  # Avoid len(), which communicates if an even_steps loader hasn't been iterated yet.
     has_ended_early = len(outputs) < count
     if has_ended_early and len(outputs) == loader_length(loader):
         raise SampleError(

@@ -1,7 +1,7 @@
-"""Turns many small records into a few long tensors and lists, and back.
+"""Packs many small records into a few long tensors and lists, and unpacks them.
 
-Describing and rebuilding a pytree takes some time for each leaf. Records with the same *layout* are
-therefore sent by field, as in Apache Arrow. For example, two records with the keys "box" and "file"
+Describing and rebuilding a pytree has a per-leaf cost, so records with the same *layout* are sent
+field by field, like in Apache Arrow. For example, two records with the keys "box" and "file"
 become::
 
     (["box", "file"], [{"flat": both boxes in one vector, "shapes": their shapes}, ["a", "b"]])
@@ -21,32 +21,35 @@ from torch import Tensor
 from .._operations.pytrees.flatten import is_value
 from .._utils.precision import cat
 
-_MAX_ELEMENTS = 2**14  # For a larger tensor, the further copies would cost more than they save.
-_MIN_RECORDS = 3  # Fewer records of one layout are sent whole, which is then cheaper.
+_MAX_ELEMENTS = 2**14  # For larger tensors, the extra copies would cost more than packing saves.
+_MIN_RECORDS = 3  # With fewer records per layout, it's cheaper to send them unpacked.
 
 
 def record_layout(node: Any) -> Hashable:
-    """Return all that decides whether and how a record is sent, or ``None`` to send it whole."""
+    """Return a key describing how to validate and pack a record, or ``None`` to send it as is."""
     if type(node) is Tensor and node.numel() <= _MAX_ELEMENTS:
         return node.dtype, node.dim(), node.device, node.layout, node.is_nested
     if type(node) is np.ndarray and node.size <= _MAX_ELEMENTS:
         return node.dtype, node.ndim
     if type(node) is dict and node:
         fields = tuple(map(record_layout, node.values()))
-        keys = repr(tuple(node))  # The keys themselves would not tell 1 from True.
+        keys = repr(tuple(node))  # Use repr, since 1 and True would compare equal as keys.
         return None if None in fields else (keys, fields)
     return "value" if node is None or is_value(node) else None
 
 
 def pack(rows: list[Any]) -> tuple[list[Any], Tensor | None]:
-    """Return the fields of each layout and, for several layouts, the position of each row."""
+    """Group the rows by layout and pack each group.
+
+    If there are multiple groups, also return each row's position, so that we can restore the order.
+    """
     layouts = list(map(record_layout, rows))
     counts = Counter(layouts)
     indices: dict[Hashable, list[int]] = defaultdict(list)
     for index, layout in enumerate(layouts):
         if layout is not None and counts[layout] >= _MIN_RECORDS:
             indices[layout].append(index)
-        else:  # Plain data may have keys, such as tuples, that a list with tensors cannot send.
+        else:  # Keep plain data apart, since tuple keys etc. can't be sent in a list with tensors.
             indices["value" if is_value([rows[index]]) else None].append(index)
     groups = []
     order = []
@@ -58,7 +61,7 @@ def pack(rows: list[Any]) -> tuple[list[Any], Tensor | None]:
 
 
 def unpack(groups: list[Any], positions: Tensor | None) -> list[Any]:
-    """Invert :func:`pack`. Each tensor of the result has memory of its own."""
+    """Invert :func:`pack`. Each returned tensor has its own storage."""
     rows = [row for group in groups for row in _to_rows(group)]
     return rows if positions is None else [rows[position] for position in positions.tolist()]
 
@@ -88,7 +91,7 @@ def _to_rows(fields: Any) -> list[Any]:
 
 
 def _split(flat: Tensor, shapes: list[list[int]]) -> list[Tensor]:
-    split: Any = torch.split_with_sizes_copy  # Its annotation describes only the form with out=.
+    split: Any = torch.split_with_sizes_copy  # Its type annotation only covers the out= form.
     pieces = split(flat, list(map(math.prod, shapes)))
     if len(shapes[0]) == 1:
         return list(pieces)

@@ -1,7 +1,7 @@
 """Checks that a duplicate row matches the first row with its id, so it's safe to drop.
 
-A sample that is evaluated twice is usually in batches of different sizes, whose kernels round
-differently. Floating-point numbers are therefore compared with a tolerance.
+When a sample is evaluated twice, it's usually in batches of different sizes, and the kernels for
+those sizes round differently. That's why floating-point values are compared with a tolerance.
 """
 
 from __future__ import annotations
@@ -26,18 +26,19 @@ _TOLERANCES = {
 
 
 def match_rows(rows: Column, others: Any) -> list[bool]:
-    """Return whether each row equals the same row of ``others``, up to rounding. NaNs are equal."""
+    """Compare each row with its counterpart in ``others``, up to rounding. NaNs count as equal."""
     if isinstance(rows, list):
         return list(map(_match_item, rows, others))
     if rows.numel() == 0:
         return [True] * len(rows)
-    # A GPU may have no room for the temporaries.
+    # Compare on the CPU, since the temporaries might not fit in GPU memory.
     x, y = (upcast(column.cpu()).reshape(len(rows), -1) for column in (rows, others))
     matches = x == y
     if rows.dtype in _TOLERANCES:
         sizes = y.abs().nan_to_num(posinf=0)
-        # An element near zero has the rounding error of its larger neighbors. The limit keeps a
-        # huge element, such as a masked logit, from hiding the differences in the rest of its row.
+        # An element near zero can have as much rounding error as the larger elements in its row. We
+        # cap that allowance so that one huge element, such as a masked logit, can't hide
+        # differences in the rest of the row.
         sizes += sizes.amax(1, keepdim=True).clamp(max=1)
         matches |= (x - y).abs() <= _TOLERANCES[rows.dtype] * sizes
         matches |= x.isnan() & y.isnan()
@@ -45,7 +46,7 @@ def match_rows(rows: Column, others: Any) -> list[bool]:
 
 
 def _match_item(x: Any, y: Any) -> bool:
-    """Compare an item of this rank's list with an item that has been gathered."""
+    """Compare an item from this rank's list with a gathered item."""
     match x, y:
         case np.generic(), _:
             return _match_item(x.item(), y)
@@ -58,7 +59,8 @@ def _match_item(x: Any, y: Any) -> bool:
         case Tensor(), Tensor():
             return x.shape == y.shape and x.dtype == y.dtype and all(match_rows(x[None], y[None]))
         case float(), float() if x != y:
-            # The item() of a float32 tensor is only that precise, but a timestamp needs all digits.
+            # A float from a float32 tensor's item() only has float32 precision, but others (e.g.
+            # timestamps) need every digit. So only compare in float32 if it's lossless.
             pair = torch.tensor([x, y], dtype=torch.float64, device="cpu")
             if pair.float().tolist() == [x, y]:
                 pair = pair.float()

@@ -23,9 +23,10 @@ T = TypeVar("T")
 
 
 class ReplicatedSampler(DistributedSampler[T]):
-    """A ``DistributedSampler`` whose ``rank`` several ranks share, as they load the same samples.
+    """A ``DistributedSampler`` where multiple ranks share a ``rank`` to load the same samples.
 
-    With torch's own class, such ranks may just as well have different datasets.
+    With PyTorch's own class, ranks that share a ``rank`` could just as well have different
+    datasets.
     """
 
 
@@ -40,29 +41,31 @@ def distributed_sampler(
 ) -> DistributedSampler[T]:
     """Return a ``DistributedSampler`` that gives the same samples to the ranks along an axis.
 
-    In tensor, context and domain parallelism, the ranks that share a sample must all load it. The
+    In tensor, context and domain parallelism, every rank that works on a sample has to load it. The
     remaining mesh axes are data parallel and get different samples. Lightning and Fabric keep this
-    sampler and reshuffle it every epoch; in a plain loop, call its ``set_epoch`` method.
+    sampler and reshuffle it every epoch. In a custom training loop, call its ``set_epoch`` method
+    yourself.
 
-    These ranks must also draw the same random augmentations. To seed the workers of a
-    ``DataLoader`` by replica, pass it ``generator=torch.Generator().manual_seed(sampler.rank)``. Do
-    not use Lightning's ``seed_everything(workers=True)``, which seeds them by global rank.
+    Ranks that share a sample must also apply the same random augmentations. To seed a
+    ``DataLoader``'s workers per data-parallel replica, pass it
+    ``generator=torch.Generator().manual_seed(sampler.rank)``. Don't use Lightning's
+    ``seed_everything(workers=True)``, which seeds them by global rank.
 
     Args:
         dataset: A map-style dataset.
-        exchange: An Exchange over all ranks of the job, even if the model uses one over a subgroup.
-            Its process group must exist, so in Lightning call this function in
-            ``train_dataloader``, not in ``__init__``.
-        replicate: The mesh axis or axes along which samples are replicated. It may be omitted if
-            the topology has only one axis.
+        exchange: An Exchange over all ranks in the job, even if the model's Exchange only covers a
+            subgroup. The process group must already exist, so in Lightning, call this function in
+            ``train_dataloader`` rather than ``__init__``.
+        replicate: The mesh axis or axes to replicate samples along. Optional if the topology only
+            has one axis.
         shuffle: Whether to shuffle the samples.
         seed: The seed for shuffling, which must be the same on all ranks.
-        drop_last: If the samples do not divide evenly among the data-parallel replicas, drop the
-            remainder. By default, some samples are repeated instead.
+        drop_last: Whether to drop the leftover samples if the dataset doesn't divide evenly across
+            the data-parallel replicas. By default, some samples are repeated instead.
 
     Raises:
-        ArgumentError: The dataset is not map-style, or ``exchange`` spans only a subgroup.
-        TopologyError: The topology has no such axis.
+        ArgumentError: If the dataset isn't map-style, or ``exchange`` only covers a subgroup.
+        TopologyError: If the topology doesn't have the given axis.
 
     Example:
         >>> def program(adapter):
@@ -72,9 +75,10 @@ def distributed_sampler(
         [[0, 2], [0, 2], [1, 3], [1, 3]]
     """
     context = exchange._adapter.context()
-    # A simulation or alone=True has no group, and is a job by itself.
+    # With simulate() or alone=True, there's no process group and the Exchange covers the entire
+    # job.
     if context.group is not None and context.size < dist.get_world_size():
-        # The other ranks may be data-parallel replicas, but also tensor or pipeline parallel.
+        # We can't tell whether the remaining ranks are data, tensor or pipeline parallel.
         raise rank_error(
             exchange,
             "distributed_sampler",
@@ -107,12 +111,12 @@ def distributed_sampler(
 
 
 def find_replicas(exchange: Exchange, replicate: Axis | Sequence[Axis], operation: str) -> Group:
-    """Return this rank's counterpart in each data-parallel replica, which has other samples.
+    """Return the data-parallel group: this rank's counterparts, which load different samples.
 
     Args:
         exchange: An Exchange over a Ring or a Mesh.
-        replicate: The axis or axes whose ranks share a sample, as in ``distributed_sampler``.
-        operation: The operation to name in a ``TopologyError``.
+        replicate: The axis or axes along which ranks share samples. See ``distributed_sampler``.
+        operation: The operation name to use in a ``TopologyError``.
     """
     if isinstance(replicate, str) or not isinstance(replicate, Sequence):
         replicate = [replicate]

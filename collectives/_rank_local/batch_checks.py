@@ -32,16 +32,17 @@ def compare_batches(
     *,
     is_guess: bool,
 ) -> None:
-    """Raise on all ranks if their batches contradict ``samples=``. All ranks must call this.
+    """Raise on all ranks if their batches don't match ``samples=``. All ranks must call this.
 
-    With ``is_guess``, only warn on rank 0. The arguments of DDP may be a warm-up on zeros, or
-    include the rank, in a healthy job.
+    If ``is_guess`` is set, ``batch`` is just the arguments passed to DDP, so we only warn on rank
+    0. Even in a correct job, those arguments might be all-zero warm-up inputs or include the rank.
     """
     if selection.samples == "own" or placement.num_shards == 1:
         return
     local_checksum = _batch_checksum(batch, selection)
 
-    # The ranks along the axis are those that have the same position among their replicas.
+    # Group the ranks by replica position. Ranks with the same position lie along the shard axis and
+    # together make up one copy of the model.
     gathered = gather_integers(
         exchange, CallKey("compare_batches"), [placement.replicas.position, local_checksum]
     )
@@ -75,11 +76,10 @@ def compare_batches(
 
 
 def compare_evaluation_batches(batch: object, selection: Selection, exchange: Exchange) -> None:
-    """Warn if ranks that need the same samples evaluate different ones.
+    """Warn if ranks that should have the same samples are evaluating different ones.
 
-    Different samples are not an error, because an evaluation need not use the rank-local
-    parameters. Only the ranks along the axis sync, because the loader of another replica may be
-    empty.
+    This isn't an error, because evaluation might not use the rank-local parameters. We only compare
+    ranks along the shard axis, since another replica's loader could be empty.
     """
     if selection.samples != "same":
         return
@@ -101,9 +101,9 @@ def compare_evaluation_batches(batch: object, selection: Selection, exchange: Ex
 
 
 def _batch_checksum(batch: object, selection: Selection) -> int:
-    """Return a checksum of a batch, or 0 if it could not contradict ``samples=``."""
+    """Return a batch's checksum, or 0 if we can't read enough of it to check ``samples=``."""
     sums = [_checksum(leaf) for leaf in leaves(batch) if leaf is not None]
-    # Batches that look equal may still differ in a value that cannot be read.
+    # Batches that look equal could still differ in a value that we can't read.
     is_comparable = any(sums) if selection.samples == "same" else bool(sums) and all(sums)
     return zlib.crc32(repr(sums).encode()) if is_comparable else 0
 
@@ -114,6 +114,6 @@ def _checksum(leaf: object) -> int:
         return 1 + checksum([leaf])
     if isinstance(leaf, str | bytes | numbers.Number | np.ndarray | np.generic):
         array = np.asarray(leaf)
-        if not array.dtype.hasobject:  # The bytes of an object are its address.
+        if not array.dtype.hasobject:  # For object arrays, the bytes are just pointers.
             return 1 + zlib.crc32(array.tobytes())
     return 0

@@ -1,8 +1,8 @@
-"""Saves a model whose ranks differ in one ordinary file, as if one process held the full model.
+"""Saves a model with per-rank weights to one ordinary file, as if it came from a single process.
 
-Rank 0 collects the rank-local entries (see ``resharding.py``) and adds them to its own checkpoint.
-Whatever else another rank saves, such as the state of its data loader, goes under ``"by_rank"`` if
-it differs from rank 0's. It stays serialized until it returns to that rank in a resumed run.
+Rank 0 gathers the rank-local entries (see ``resharding.py``) and adds them to its own checkpoint.
+Any other state that a rank saves, such as its data loader's state, is stored under ``"by_rank"`` if
+it differs from rank 0's. That state stays serialized until the same rank loads it in a resumed run.
 """
 
 from __future__ import annotations
@@ -41,8 +41,9 @@ if TYPE_CHECKING:
 
     Checkpoint = dict[str, Any]
     Path = str | os.PathLike[str]
-    # The keys of a checkpoint that are known to hold the model's weights or its optimizers' state,
-    # or with an empty scope, not to. The others are searched for the names of the model.
+    # Maps the checkpoint keys that are known to contain model weights or optimizer state to their
+    # scopes. An empty scope means the key is known to contain neither. Under any other key, we
+    # search for the model's tensor names.
     Scopes = Mapping[str, Scope]
 
 _SAVE = "save_checkpoint"
@@ -51,20 +52,21 @@ _CHUNK_BYTES = 8 << 20
 
 
 def read_checkpoint(path: Path, *, weights_only: bool = True) -> list[Checkpoint]:
-    """Return a checkpoint once for each shard, with that shard's weights and other state.
+    """Return one checkpoint per shard, each with that shard's weights and other state.
 
-    A checkpoint is an ordinary file, so you need this function only for independent replicas, and
-    for local tensors that have equal names and no ``dims``. It needs no process group. The tensors
-    are on the CPU, and those that are stored once are the same objects in all results.
+    Checkpoints are ordinary files, so you only need this function for independent replicas, or for
+    rank-local tensors that have the same name on multiple ranks and aren't listed in ``dims``. It
+    doesn't require a process group. Tensors are loaded onto the CPU, and any that are only stored
+    once in the file are shared by all the returned checkpoints.
 
     Args:
-        path: What ``ModelCheckpoint``, ``trainer.save_checkpoint``, ``fabric.save`` or
-            :meth:`RankLocalParameters.save` has written. It may be an fsspec URL.
-        weights_only: See ``torch.load``. Pass ``False`` only for files that you trust.
+        path: A file written by ``ModelCheckpoint``, ``trainer.save_checkpoint``, ``fabric.save`` or
+            :meth:`RankLocalParameters.save`. Can be an fsspec URL.
+        weights_only: See ``torch.load``. Only pass ``False`` for files that you trust.
 
     Returns:
-        A list of dictionaries, which has only one if nothing is stored by shard. Lightning's have
-        the weights under ``"state_dict"``.
+        A list of dictionaries. If the file has no per-shard entries, the list has a single element.
+        In Lightning checkpoints, the weights are under ``"state_dict"``.
 
     Example:
         >>> def program(adapter, path):
@@ -91,7 +93,7 @@ def read_checkpoint(path: Path, *, weights_only: bool = True) -> list[Checkpoint
 
 
 def _extract_shard(tree: Any, shard: int, local: Any = MISSING) -> Any:
-    """Return a shard's version of a tree. Its per-rank state, ``local``, takes precedence."""
+    """Return one shard's version of a tree. The per-rank state in ``local`` takes precedence."""
     if is_by_shard(tree):
         return tree["by_shard"].get(shard, MISSING)
     if type(tree) is list and type(local) is not list:
@@ -120,13 +122,13 @@ def read_file(path: Path, *, weights_only: bool = True) -> Checkpoint:
 
 
 def write_file(checkpoint: Checkpoint, path: Path) -> None:
-    """Write a file with ``torch.save``, and replace the previous one only when it is complete."""
+    """Write a file with ``torch.save``, replacing the old one only once the new one is complete."""
     filesystem, target = url_to_fs(str(path))
     if filesystem.isdir(target):
         raise CheckpointError(f"{_SAVE}: {path} is a directory; pass the name of a file")
     directory, _, name = target.rpartition("/")
-    # Lightning would mistake the unfinished file for a checkpoint if its name contained the
-    # checkpoint's name.
+    # Keep the checkpoint's name out of the temporary file's name, or Lightning would mistake the
+    # partial file for a checkpoint.
     unfinished = f"{directory}/.saving-{zlib.crc32(name.encode()):08x}"
     filesystem.makedirs(directory, exist_ok=True)
     try:
@@ -142,14 +144,14 @@ def write_file(checkpoint: Checkpoint, path: Path) -> None:
 
 
 def agree_on_path(exchange: Exchange, path: Path) -> str:
-    """Return the path of rank 0 if it exists here, since a name may contain a rank's own metric."""
+    """Use rank 0's path if it exists here, since file names may include a per-rank metric."""
     first: str = gather_json(exchange, CallKey("load_checkpoint"), str(path), PathText)[0]
     filesystem, plain_path = url_to_fs(first)
     if not filesystem.exists(plain_path):
         return str(path)
     requested_filesystem, requested_path = url_to_fs(str(path))
     if requested_path != plain_path and requested_filesystem.exists(requested_path):
-        # This is no error, because best_model_path may follow a rank's own metric.
+        # Only warn, because best_model_path may be based on a per-rank metric.
         warnings.warn(
             f"load_checkpoint: rank {exchange.rank} was given {path}, but reads its part of rank"
             f" 0's {first}; to load a file per rank, use torch.load and load_state_dict",
@@ -165,10 +167,10 @@ def agree_on_path(exchange: Exchange, path: Path) -> str:
 def gather_full_checkpoint(
     exchange: Exchange, resharder: Resharder, checkpoint: Checkpoint, scopes: Scopes
 ) -> Checkpoint:
-    """Return the checkpoint of the full model on rank 0. All ranks must call this.
+    """Assemble the full model's checkpoint on rank 0. All ranks must call this.
 
-    The other ranks first describe what they will send, so that rank 0 can allocate the result.
-    Their tensors then arrive in it one after another.
+    The other ranks first describe what they're going to send, so that rank 0 can allocate the
+    result. Rank 0 then receives their tensors into it one at a time.
     """
     together = partial(run_on_all_ranks, exchange, _SAVE, kind=CheckpointError)
     contribution = _Contribution(resharder, checkpoint, scopes)
@@ -202,20 +204,20 @@ def gather_full_checkpoint(
 
 
 class _Contribution:
-    """Divides a rank's checkpoint into what rank 0 has too, entries of its shard, and the rest."""
+    """Splits a rank's checkpoint into data rank 0 already has, shard entries, and other state."""
 
     def __init__(self, resharder: Resharder, checkpoint: Checkpoint, scopes: Scopes) -> None:
         self._resharder = resharder
         self._scopes = scopes
         self._checkpoint = dict(checkpoint)
-        self._metadata = {}  # The versions of the modules, which a state dict has as an attribute.
+        self._metadata = {}  # Module versions, from each state dict's metadata attribute.
         for key, value in checkpoint.items():
             if scopes.get(key, FULL_MODEL) and state_dict_metadata(value):
                 self._metadata[key] = without_provenance(state_dict_metadata(value))
                 self._checkpoint[key] = dict(value)
 
     def summarize(self) -> list[str]:
-        """On rank 0, return a line for each entry, each dict, and each value of the rest."""
+        """Summarize rank 0's checkpoint, with one line per entry, dict and remaining value."""
         lines = []
 
         def remove(at: Location, _name: str, value: Any) -> Any:
@@ -227,17 +229,22 @@ class _Contribution:
         return lines + [_digest(key, _serialize(value)) for key, value in rest.items()]
 
     def _describe(self, at: Location, value: Any) -> str:
-        """Describe an entry. In an unknown place, even a shared tensor's may differ by rank."""
+        """Identify an entry by its location.
+
+        Under a checkpoint key we don't recognize, we also hash the value, because even a shared
+        tensor's entry could differ across ranks there.
+        """
         return repr(at) if at[0] in self._scopes else _digest(repr(at), _serialize(value))
 
     def select(self, rank0_summary: set[str], *, is_first: bool) -> dict[str, Any]:
-        """Return what this rank adds to the file, given the summary of rank 0."""
+        """Return what this rank needs to add to the file, given rank 0's summary."""
         resharder = self._resharder
         entries = {}
 
         def take(at: Location, name: str, value: Any) -> Any:
             is_local = name == PARAMS or name in resharder.shard_sizes
-            # An entry stays in the rest if it is in an optimizer that rank 0 does not have.
+            # If the entry belongs to an optimizer that rank 0 doesn't have, leave it with this
+            # rank's other state.
             if not is_local or repr(at[:-1]) not in rank0_summary:
                 return MISSING if self._describe(at, value) in rank0_summary else value
             if resharder.placement.replicas.position == 0:
@@ -254,7 +261,7 @@ class _Contribution:
         return {"shard": shard, "entries": entries, "rest": differing, "metadata": self._metadata}
 
     def merge(self, by_rank: list[dict[str, Any]]) -> Checkpoint:
-        """On rank 0, return the full checkpoint, given the results of :meth:`select`."""
+        """Build the full checkpoint on rank 0 from every rank's :meth:`select` result."""
         full = _map(self._resharder, lambda _at, _name, x: x, self._checkpoint, self._scopes)
         entries: dict[tuple[Location, str], dict[int, Any]] = {}
         for other in by_rank:
@@ -288,7 +295,7 @@ def _is_large(x: object) -> bool:
 
 
 def _chunks(tree: object) -> Iterator[Tensor]:
-    """Yield views that cover the large tensors of a tree, and that rank 0 can afford to copy."""
+    """Split a tree's large tensors into views that are small enough for rank 0 to copy."""
     for x in filter(_is_large, pytree.tree_leaves(tree)):
         if x.numel() > 0:
             yield from x.split(max(1, _CHUNK_BYTES * len(x) // x.nbytes))
@@ -320,7 +327,7 @@ def select_local_checkpoint(
     *,
     weights_only: bool | None = None,
 ) -> Checkpoint:
-    """Return this rank's checkpoint from the full model's checkpoint, without communicating."""
+    """Extract this rank's checkpoint from the full model's checkpoint, without communicating."""
     entries = {}
 
     def select(at: Location, name: str, value: Any) -> Any:
@@ -344,7 +351,7 @@ def select_local_checkpoint(
     local.update({key: _deserialize(x, weights_only=weights_only) for key, x in rest.items()})
     for at, value in entries.items():
         if at[0] in rest and value is not MISSING:
-            with suppress(LookupError):  # This rank may lack an optimizer that rank 0 has.
+            with suppress(LookupError):  # Rank 0 may have an optimizer that this rank doesn't.
                 _container(local, at).setdefault(at[-1], value)
     return local
 
@@ -353,7 +360,7 @@ def select_local_checkpoint(
 
 
 def _map(resharder: Resharder, function: Any, checkpoint: Checkpoint, scopes: Scopes) -> Checkpoint:
-    """Apply :meth:`Resharder.map_entries` to those values of a checkpoint that may have entries."""
+    """Apply :meth:`Resharder.map_entries` to each checkpoint value that might contain entries."""
     mapped = dict(checkpoint)
     for key, value in checkpoint.items():
         scope = scopes.get(key, FULL_MODEL)
@@ -367,7 +374,7 @@ def _container(checkpoint: Checkpoint, at: Location) -> Any:
 
 
 def _serialize(value: object) -> Tensor:
-    """Return the bytes of ``torch.save``, which do not depend on the device of this rank."""
+    """Serialize with ``torch.save``, producing the same bytes regardless of this rank's device."""
     file = io.BytesIO()
     if any(isinstance(x, Tensor) and not x.is_cpu for x in pytree.tree_leaves(value)):
         value = pytree.tree_map_only(Tensor, lambda x: x if x.is_meta else x.cpu(), value)

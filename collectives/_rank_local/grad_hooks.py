@@ -35,18 +35,19 @@ if TYPE_CHECKING:
     from ..exchange import Exchange
     from .selection import Selection, ShardPlacement
 
-_DRIFT_CHECK_STEP = 10  # The shared parameters are compared once early, and at every checkpoint.
+_DRIFT_CHECK_STEP = 10  # We check shared parameters for drift at this step and at each checkpoint.
 
 
 class _Registration(NamedTuple):
-    """The hooks on a local parameter, their owner, and the parameter's number of replicas."""
+    """A rank-local parameter's hooks, the object that owns them, and its replica count."""
 
     owner: weakref.ref[GradHooks]
     handles: list[RemovableHandle]
     num_replicas: int
 
 
-# A parameter may belong to two marked models, and an optimizer may cover both.
+# This is global because a parameter can belong to two rank_local models, and one optimizer can
+# cover both.
 _registrations = WeakIdKeyDictionary()
 # Each communicator's GradHooks in creation order, which is the same on all ranks.
 _hooks_by_communicator: weakref.WeakKeyDictionary[Communicator, list[weakref.ref[GradHooks]]] = (
@@ -56,14 +57,14 @@ _hooks_by_communicator: weakref.WeakKeyDictionary[Communicator, list[weakref.ref
 
 @dataclass
 class _OptimizerStep:
-    """What has happened since the previous backward pass was finished.
+    """Tracks what has happened since the last backward pass finished.
 
     Args:
-        has_run_forward: Whether the model has run in grad mode. If not, a joined backward pass
-            belongs to another model.
-        is_accumulating: Whether DDP has run under ``no_sync``, so that nothing is averaged yet.
-        caller_finishes: Whether an adapter calls ``finish_backward``, instead of the hooks.
-        is_due: Whether the hooks have asked for ``finish_backward`` at the end of this pass.
+        has_run_forward: Whether the model ran in grad mode. If it didn't, a backward pass through
+            the token chain must be for a different model.
+        is_accumulating: Whether DDP ran under ``no_sync``, so gradients shouldn't be averaged yet.
+        caller_finishes: Whether the adapter will call ``finish_backward``, rather than the hooks.
+        is_due: Whether the hooks have scheduled ``finish_backward`` for the end of this pass.
     """
 
     has_run_forward: bool = False
@@ -73,24 +74,25 @@ class _OptimizerStep:
 
 
 class GradHooks:
-    """Owns the hooks that give the local parameters their gradients. All ranks create it together.
+    """Manages the gradient hooks on rank-local parameters. All ranks must create it together.
 
-    The backward pass of an exchange gives the gradient of the sum of the ranks' losses, which DDP
-    turns into the gradient of their mean. Local parameters need the same conversion. With
-    ``num_shards`` different shards and multiple replicas of each, the conversion takes two steps:
-    divide by ``num_shards`` while the gradient is accumulated, and average over the replicas when
-    the backward pass has ended. With 3 experts on 6 ranks, each gradient is divided by 3, and then
-    averaged over 2 ranks.
+    Backpropagating through an exchange gives the gradient of the sum of all ranks' losses. For
+    shared parameters, DDP turns that into the gradient of the mean, and we need to do the same for
+    rank-local ones. With ``num_shards`` distinct shards and multiple replicas of each, this takes
+    two steps: we divide each gradient by ``num_shards`` as it's accumulated, and then average
+    across the replicas once the backward pass ends. For example, with 3 experts on 6 ranks, each
+    gradient is divided by 3 and then averaged across 2 ranks.
 
-    The second step is :meth:`finish_backward`. An adapter that knows when a pass ends calls it, and
-    announces that with :meth:`start_backward`. In a plain loop, the first hook that runs in a pass
-    asks autograd to call it at the end. Without replicas, neither is needed.
+    :meth:`finish_backward` does the second step. If the adapter can tell when a backward pass ends,
+    it calls :meth:`start_backward` before the pass and :meth:`finish_backward` after it. In a
+    custom training loop, the first hook to fire in each pass schedules an autograd callback that
+    calls it instead. Without replicas, neither is needed.
 
     Args:
-        selection: The local tensors.
+        selection: The rank-local tensors.
         placement: This rank's shard and its replicas.
-        exchange: The user's Exchange, for the traffic of a step.
-        companion: The Exchange for all other traffic.
+        exchange: The user's Exchange, used for communication during a training step.
+        control_exchange: The Exchange used for all other communication.
     """
 
     def __init__(
@@ -107,32 +109,35 @@ class GradHooks:
         self._divisor = 1 if selection.independent else placement.num_shards
         self.has_replicas: bool = len(placement.replicas.ranks) > 1
 
-        # The local tensors. Moving a module replaces its buffers, so only their names are kept.
+        # The rank-local tensors. For buffers we only store names, because moving a module replaces
+        # them.
         self._parameters: dict[str, Tensor] = {}
         self._buffer_names: list[str] = []
-        self._handles: list[RemovableHandle] = []  # The hooks other than those in _registrations.
+        self._handles: list[RemovableHandle] = []  # All hooks that aren't in _registrations.
 
-        # What has been checked already.
+        # Checks that have already run.
         self._checked_parameters: list[int] | None = None
         self._has_checked_samples = False
         self._checked_ddp: weakref.ref[DistributedDataParallel] | None = None
 
-        # The progress of training.
+        # Training progress.
         self._step = _OptimizerStep()
         self._step_count = 0
-        self._queued_pass: int | None = None  # The latest pass for whose end a hook has asked.
+        self._queued_pass: int | None = None  # The last backward pass we queued a callback for.
 
         communicator = exchange._endpoint.communicator
         self._hooks_with_replicas = _hooks_by_communicator.setdefault(communicator, [])
         self._model_index = len(self._hooks_with_replicas)
-        # The garbage collector cannot see through hooks, so they must not keep this object alive.
+        # Hooks only get a weak reference to this object, because the garbage collector can't detect
+        # cycles that go through them.
         self._reference = weakref.ref(self)
         self._hook_parameters()
         if not needs_ddp(selection.module):
             self._handles += replace_ddp(selection.module, control_exchange)
         if self.has_replicas:
             self._hooks_with_replicas.append(self._reference)
-            # A joined backward pass ends here, even if it does not reach this rank's parameters.
+            # Also hook the root of the token chain. Any backward pass from a loss that went through
+            # join() reaches it, even if it doesn't reach this rank's parameters.
             root_token = communicator.order.root_token
             hook = partial(_reach_root, self._reference)
             self._handles += gradients.before_accumulation([root_token], hook)
@@ -142,14 +147,14 @@ class GradHooks:
 
     @property
     def has_hooks(self) -> bool:
-        """Whether the gradients would be wrong without this object."""
+        """Whether the gradients need to be scaled or averaged."""
         return self._divisor > 1 or self.has_replicas
 
     def _hook_parameters(self) -> None:
-        """Find the local tensors anew, and give the parameters among them their hooks."""
+        """Look up the rank-local tensors again, and install hooks on the parameters."""
         self._unhook_parameters()
         tensors = self._selection.tensors()
-        name_by_id = {}  # A tied parameter has several names, of which the last one is kept.
+        name_by_id = {}  # A tied parameter has multiple names. We keep the last one.
         self._buffer_names = []
         for name, x in tensors.items():
             if isinstance(x, nn.Parameter):
@@ -167,7 +172,7 @@ class GradHooks:
             _registrations[parameter] = _Registration(self._reference, handles, num_replicas)
 
     def _unhook_parameters(self) -> None:
-        """Unhook the parameters, except those that another instance has hooked since."""
+        """Remove our parameter hooks, unless another instance has since replaced them."""
         for parameter in self._parameters.values():
             if parameter in _registrations and _registrations[parameter].owner is self._reference:
                 _unhook(parameter)
@@ -181,19 +186,19 @@ class GradHooks:
     # ---- forward ---------------------------------------------------------------------------------
 
     def check_model(self) -> None:
-        """Catch up with parameters that have been added or replaced, as in a head that grows."""
+        """Pick up parameters that were added or replaced, e.g. when a head grows."""
         parameters: list[Tensor] = list(self._selection.module.parameters())
         identities = list(map(id, parameters))
         if identities == self._checked_parameters:
             return
         self._selection.check_modules(self._exchange)
-        # functional_call puts other tensors in their place, but only for one pass.
+        # Ignore the plain tensors that functional_call swaps in, since they only last for one pass.
         if all(isinstance(x, nn.Parameter) for x in parameters):
             self._hook_parameters()
             self._checked_parameters = identities
 
     def watch_ddp(self, ddp: DistributedDataParallel, hook: Callable[..., None]) -> None:
-        """Check a wrapper and, if it wraps the model, give it a forward pre-hook."""
+        """Validate a DDP wrapper, and add a forward pre-hook to it if it wraps our model."""
         if self._checked_ddp is not None and self._checked_ddp() is ddp:
             return
         self._selection.check_ddp(ddp, self._exchange)
@@ -205,7 +210,7 @@ class GradHooks:
             self._handles.append(ddp.register_forward_pre_hook(hook, with_kwargs=True))
 
     def check_samples(self, batch: object, *, is_guess: bool = False) -> None:
-        """Compare the ranks' batches, if this is the first one. See :func:`compare_batches`."""
+        """Compare the first batch across ranks. See :func:`compare_batches`."""
         if not self._has_checked_samples:
             self._has_checked_samples = True
             compare_batches(
@@ -213,11 +218,11 @@ class GradHooks:
             )
 
     def start_forward(self) -> None:
-        """Record a forward pass of the model in grad mode."""
+        """Record that the model ran a forward pass in grad mode."""
         self._step.has_run_forward = True
 
     def start_step(self, *, is_accumulating: bool) -> None:
-        """Record a forward pass of DDP in grad mode, which all ranks run together."""
+        """Record a DDP forward pass in grad mode. All ranks run these together."""
         self._step.is_accumulating = is_accumulating
         if not is_accumulating:
             self._step_count += 1
@@ -227,11 +232,11 @@ class GradHooks:
     # ---- backward --------------------------------------------------------------------------------
 
     def start_backward(self) -> None:
-        """Leave :meth:`finish_backward` of the next pass to the caller, instead of the hooks."""
+        """Signal that the caller, not the hooks, will call :meth:`finish_backward` this time."""
         self._step.caller_finishes = True
 
     def _queue_finish(self) -> None:
-        """Ask autograd to call :meth:`finish_backward` at the end of the running pass, once."""
+        """Schedule :meth:`finish_backward` to run once at the end of the current backward pass."""
         if self._step.caller_finishes:
             return
         running_pass = backward_pass_id()
@@ -241,10 +246,11 @@ class GradHooks:
             after_backward(self._finish_outermost)
 
     def _finish_outermost(self) -> None:
-        """Finish at the end of the outermost backward pass.
+        """Finish now if the outermost backward pass just ended, and reschedule otherwise.
 
-        A reentrant checkpoint runs a nested pass inside one node of the outer pass. If such a pass
-        has ended, the node that follows that one repeats the request, now for the outer pass.
+        Reentrant activation checkpointing runs a nested backward pass inside a single autograd node
+        of the outer pass. If a nested pass just ended, we hook the next autograd node so that it
+        schedules this callback again, this time for the outer pass.
         """
         outer = running_node()
         following = []
@@ -262,14 +268,14 @@ class GradHooks:
         handle = following[0].register_prehook(queue)
 
     def _finish_all_that_are_due(self) -> None:
-        """Finish in a fixed order, since that in which gradients reach the models may differ."""
+        """Finish the models in a fixed order, since gradients may reach them in any order."""
         for reference in self._hooks_with_replicas:
             hooks = reference()
             if hooks is not None and hooks._step.is_due:
                 hooks.finish_backward(is_accumulating=hooks._step.is_accumulating)
 
     def finish_backward(self, *, is_accumulating: bool) -> None:
-        """Do for the ranks that hold the same shard what DDP does for the shared tensors."""
+        """Average gradients and sync buffers across a shard's replicas, like DDP would."""
         self._step = _OptimizerStep()
         if not self.has_replicas or is_accumulating:
             return
@@ -281,10 +287,11 @@ class GradHooks:
 
     @torch.no_grad()
     def total_norm(self, parameters: Sequence[Tensor], norm_type: float) -> Tensor:
-        """Return the norm of the gradients of all ranks' ``parameters``, each counted once.
+        """Return the global gradient norm across all ranks, counting each parameter once.
 
-        A shard that 4 ranks hold would add its squared 2-norm 4 times, so each of them divides its
-        norm by ``4 ** (1 / 2)``. The shared parameters are equal on all ranks, and count only once.
+        If a shard is replicated on 4 ranks, its squared 2-norm would be added 4 times, so each of
+        those ranks divides its norm by ``4 ** (1 / 2)``. Shared parameters are identical on all
+        ranks and are only added once.
         """
         shared = []
         by_num_replicas: defaultdict[int, list[Tensor]] = defaultdict(list)
@@ -295,7 +302,7 @@ class GradHooks:
             else:
                 by_num_replicas[registration.num_replicas].append(parameter)
         norm = partial(gradients.local_norm, norm_type=norm_type, device=self._exchange.device)
-        local_norms = [norm([])]  # This is 0, for a rank without local parameters.
+        local_norms = [norm([])]  # Start with 0, in case this rank has no rank-local parameters.
         for num_replicas, local in by_num_replicas.items():
             divisor = num_replicas ** (1 / norm_type)
             local_norms.append(norm(local) / divisor)
@@ -316,7 +323,7 @@ def _unhook(parameter: Tensor) -> None:
 def _accumulate(
     reference: weakref.ref[GradHooks], divisor: int, gradient: Tensor | None
 ) -> Tensor | None:
-    """Scale a local parameter's gradient, just before it is added to ``grad``."""
+    """Scale a rank-local parameter's gradient just before it's added to ``grad``."""
     hooks = reference()
     if hooks is not None and hooks.has_replicas:
         hooks._queue_finish()
@@ -333,10 +340,10 @@ def _reach_root(reference: weakref.ref[GradHooks], gradient: Tensor | None) -> T
 
 
 def replace_ddp(module: nn.Module, exchange: Exchange) -> list[RemovableHandle]:
-    """Do what DDP would for a module whose shared parameters are all frozen, if it has any.
+    """Stand in for DDP on a module with no trainable shared parameters, which DDP would reject.
 
     Returns:
-        Hooks that raise if one of these parameters is trained after all.
+        Handles for hooks that raise an error if a frozen shared parameter later gets a gradient.
     """
     gradients.broadcast_from_first(exchange, shared_tensors(module))
     if exchange.size == 1:
@@ -359,18 +366,18 @@ def _reject_gradient(where: Ranked, name: str, _gradient: Tensor | None) -> None
     )
 
 
-# ---- what a program can tell about mistakes ------------------------------------------------------
+# ---- warnings about common mistakes --------------------------------------------------------------
 
 
 def init_independent_replicas(
     selection: Selection, exchange: Exchange, *, init_sync: bool | None
 ) -> None:
-    """Make new replicas equal if that was requested, or warn if they differ by accident."""
+    """Sync the replicas' initial weights if requested, or warn if they differ by accident."""
     if init_sync:
         gradients.broadcast_from_first(exchange, selection.tensors())
     if init_sync is not None:
         return
-    # The seeds that people choose are small, and the one that torch draws has 64 bits.
+    # Heuristic: user-chosen seeds are small, while PyTorch's default seed is a random 64-bit value.
     is_seeded = torch.initial_seed() < 2**32
     seeded_by_rank = gather_integers(exchange, CallKey(selection.operation), [is_seeded])
     if [1] in seeded_by_rank:
@@ -387,7 +394,7 @@ def init_independent_replicas(
 
 
 def warn_if_buffers_differ(selection: Selection, exchange: Exchange) -> None:
-    """Warn on rank 0 about shared buffers that DDP is about to overwrite, such as indices."""
+    """Warn on rank 0 if DDP is about to overwrite buffers that differ by rank, e.g. indices."""
     differing = find_differing(buffer_checksums(selection.module), exchange)
     if differing and exchange.rank == 0:
         warnings.warn(
@@ -399,7 +406,7 @@ def warn_if_buffers_differ(selection: Selection, exchange: Exchange) -> None:
 
 
 def warn_if_drifted(selection: Selection, exchange: Exchange) -> None:
-    """Warn on rank 0 if the shared parameters differ between ranks. All ranks must call this."""
+    """Warn on rank 0 if the shared parameters differ across ranks. All ranks must call this."""
     differing = find_differing(tensor_checksums(shared_parameters(selection.module)), exchange)
     if differing and exchange.rank == 0:
         warnings.warn(
@@ -414,7 +421,7 @@ def warn_if_drifted(selection: Selection, exchange: Exchange) -> None:
 
 
 def _warn_if_placeholder(where: Ranked, loss: Tensor) -> None:
-    """Warn if the first loss looks like the placeholder of a stage or a tile without a loss."""
+    """Warn if the first loss looks like a dummy value from a stage or tile with no real loss."""
     if loss.dim() > 0:
         return
     is_placeholder = loss.grad_fn is None or loss.item() == 0

@@ -1,4 +1,4 @@
-"""Scales, averages and measures the gradients of parameters that differ between ranks."""
+"""Scales and averages the gradients of rank-local parameters, and computes their norm."""
 
 from __future__ import annotations
 
@@ -30,21 +30,22 @@ if TYPE_CHECKING:
 
     AccumulationHook = Callable[[Tensor | None], Tensor | None]
 
-_BUCKET_BYTES = 25 << 20  # The default of DDP.
+_BUCKET_BYTES = 25 << 20  # DDP's default bucket size.
 
 
 def before_accumulation(leaves: Iterable[Tensor], hook: AccumulationHook) -> list[RemovableHandle]:
-    """Let ``hook`` replace each gradient just before it is added to the ``grad`` of a leaf.
+    """Let ``hook`` replace each gradient just before it's added to a leaf's ``grad``.
 
-    A hook on the tensor would also change the result of ``torch.autograd.grad``. One on its
-    accumulator would be lost when the tensor moves to another device. So the former installs the
-    latter, which autograd calls next.
+    An ordinary tensor hook would also affect the result of ``torch.autograd.grad``, and a hook on
+    the gradient accumulator would be lost when the tensor moves to another device. So we use a
+    tensor hook that installs an accumulator hook just before autograd runs the accumulator.
     """
     handles = []
     for leaf in leaves:
         if not differentiable(leaf.dtype):
             continue
-        # A frozen parameter accepts no hook, but needs one in case it is unfrozen later.
+        # A frozen parameter needs the hook in case it's unfrozen later, but register_hook requires
+        # grad, so enable it temporarily.
         requires_grad = leaf.requires_grad
         leaf.requires_grad_()
         tensor_hook = _AccumulatorHook(leaf, hook)
@@ -54,7 +55,7 @@ def before_accumulation(leaves: Iterable[Tensor], hook: AccumulationHook) -> lis
 
 
 class _AccumulatorHook:
-    """A tensor hook that gives the accumulator of a leaf a hook for its next call."""
+    """A tensor hook that installs a one-time hook on the leaf's gradient accumulator."""
 
     def __init__(self, leaf: Tensor, hook: AccumulationHook) -> None:
         self._leaf = weakref.ref(leaf)
@@ -62,7 +63,7 @@ class _AccumulatorHook:
         self._handle: RemovableHandle | None = None
 
     def __call__(self, _gradient: Tensor | None) -> None:
-        self._remove()  # torch.autograd.grad has not called the previous one.
+        self._remove()  # After torch.autograd.grad, the previous hook is still there, unused.
         leaf = self._leaf()
         if leaf is not None and leaf.requires_grad:
             self._handle = get_gradient_edge(leaf).node.register_prehook(self._accumulate)
@@ -93,9 +94,9 @@ def _kind(gradient: Tensor | None) -> _GradientKind:
 def average_gradients(
     exchange: Exchange, replicas: Group, parameters: Mapping[str, Tensor], model: int
 ) -> None:
-    """Average ``grad`` over a group. A gradient that is ``None`` on all ranks stays ``None``.
+    """Average ``grad`` across a group. A gradient that is ``None`` on all ranks stays ``None``.
 
-    ``model`` tells the calls for different models apart.
+    ``model`` is an index that distinguishes calls for different models.
     """
     local_kinds = np.array([_kind(x.grad) for x in parameters.values()], dtype=np.int64)
     call_key = CallKey("average_gradients", format_arguments(model=model))
@@ -117,7 +118,7 @@ def average_gradients(
 
 
 def _average_sparse(exchange: Exchange, replicas: Group, parameter: Tensor) -> Tensor:
-    """Return the mean of gradients whose rows are sparse, as those of an embedding are."""
+    """Average row-sparse gradients, such as an embedding's."""
     if parameter.grad is None:
         rows = torch.empty(0, dtype=torch.int64, device=parameter.device)
         values = parameter.new_empty(0, *parameter.shape[1:])
@@ -135,18 +136,18 @@ def _average_sparse(exchange: Exchange, replicas: Group, parameter: Tensor) -> T
 def broadcast_from_first(
     exchange: Exchange, tensors: Mapping[str, Tensor], axes: Sequence[int | None] = (None,)
 ) -> None:
-    """Overwrite tensors with those of the first rank along ``axes``, by default of rank 0."""
+    """Overwrite tensors with the values from the first rank along ``axes`` (by default, rank 0)."""
     for bucket in _buckets(tensors):
         for axis in axes:
             received = exchange.broadcast(bucket, 0, axis=axis, shapes="same")
             for name, x in bucket.items():
-                # As in DDP, a graph that has saved a buffer must remain usable.
+                # Like DDP, don't invalidate autograd graphs that saved this buffer.
                 with preserve_version_counter(x):
                     x.copy_(received[name])
 
 
 def _buckets(tensors: Mapping[str, Tensor]) -> Iterator[dict[str, Tensor]]:
-    """Group tensors, so that small ones share a message and memory does not double."""
+    """Group tensors into buckets, so that small ones share a message without doubling memory."""
     bucket: dict[str, Tensor] = {}
     size = 0
     for name, x in tensors.items():
@@ -161,7 +162,7 @@ def _buckets(tensors: Mapping[str, Tensor]) -> Iterator[dict[str, Tensor]]:
 
 
 def local_norm(parameters: Iterable[Tensor], norm_type: float, device: torch.device) -> Tensor:
-    """Return the norm of this rank's gradients with the shape ``(1,)``, even if it has none."""
+    """Return this rank's gradient norm as a tensor of shape ``(1,)``, or 0 without gradients."""
     dtype = widest_float(device)
     gradients = [x.grad for x in parameters if x.grad is not None]
     if not gradients:
@@ -170,7 +171,7 @@ def local_norm(parameters: Iterable[Tensor], norm_type: float, device: torch.dev
 
 
 def share_overflows(scaler: object, exchange: Exchange | None) -> None:
-    """Make a ``GradScaler`` skip a step on all ranks or on none. ``None`` undoes that."""
+    """Make a ``GradScaler`` skip the same steps on all ranks. Pass ``None`` to undo."""
     if exchange is None:
         restore(scaler, SCALER_UNSCALE_METHOD)
     else:

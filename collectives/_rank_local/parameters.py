@@ -32,61 +32,70 @@ def rank_local(
     axis: str | None = None,
     dims: Mapping[str, int] | None = None,
 ) -> RankLocalParameters:
-    """Spread one model over the ranks: each rank holds its own version of the named tensors.
+    """Mark parameters as rank-local, so that each rank keeps its own version of them.
 
-    Use this for experts, class shards and pipeline stages, under DDP. A Trainer or Fabric needs
-    ``strategy=RankLocalStrategy()``, which wraps, clips and saves this module:
+    Use this to split one model across ranks under DDP, e.g. into experts, class shards or pipeline
+    stages. With a Trainer or Fabric, you also need ``strategy=RankLocalStrategy()``, which takes
+    care of wrapping, clipping and saving the module:
 
-    - The named tensors are neither copied from rank 0 nor averaged. They keep the values that each
-      rank gives them, so after ``seed_everything``, shards of the same shape start equal.
-    - All parameters get the gradient of the **mean over ranks** of the losses, as under DDP. If
-      the losses should add up, as for stages or tiles, return ``exchange.all_reduce(own_loss)``.
-    - The data is not changed. Where ranks must see the same batch, as in tensor parallelism, pass
-      ``sampler=collectives.distributed_sampler(...)`` to each ``DataLoader``. Where each
-      has a dataset of its own, pass ``use_distributed_sampler=False`` to the Trainer.
-    - Gradients are clipped by the norm of the full model. An fp16 overflow skips the step on all
-      ranks, so all of them must step their optimizers together.
-    - A checkpoint is one file, as if one process held the full model. Rank 0 collects the shards in
-      host memory. The file loads on any number of ranks if each local tensor is in ``dims``, or has
-      a name that only one shard has. Other local tensors are stored by shard, and load only into
-      the same number of shards. No checkpoint can be written once a host is lost.
-    - After the job, the module still holds only one shard, so ``exchange`` raises a
-      ``ContextError`` when the module calls it. Load the checkpoint into a new model.
+    - Rank-local tensors aren't broadcast from rank 0 or averaged. They keep whatever values each
+      rank gives them, so after ``seed_everything``, shards with the same shape start out identical.
+    - Just like in DDP, every parameter gets the gradient of the **mean loss across ranks**. If the
+      per-rank losses should be summed instead (e.g. for pipeline stages or tiles), return
+      ``exchange.all_reduce(own_loss)``.
+    - Data loading doesn't change. If ranks need to see the same batch, e.g. for tensor parallelism,
+      pass ``sampler=collectives.distributed_sampler(...)`` to each ``DataLoader``. If each rank has
+      its own dataset, pass ``use_distributed_sampler=False`` to the Trainer.
+    - Gradient clipping uses the norm of the full model. An fp16 overflow skips the step on all
+      ranks, so every rank must step its optimizer at the same time.
+    - A checkpoint is a single file that looks as if one process had saved the full model. Rank 0
+      gathers the shards in CPU memory. You can load the file on any number of ranks, as long as
+      each rank-local tensor is either listed in ``dims`` or has a name that's unique to one shard.
+      Any other rank-local tensors are stored per shard, and can only be loaded into the same number
+      of shards. Once a node has been lost, you can no longer save a checkpoint.
+    - After the job ends, the module still contains only one shard, so you'll get a ``ContextError``
+      if it calls ``exchange``. Load the checkpoint into a new model instead.
 
-    All ranks must call this. A model has one set of rank-local tensors, along one mesh axis. The
-    gradients of a shard's replicas along the other axes are averaged after the backward pass,
-    without overlap. Lightning's model summary counts only the parameters of rank 0.
+    All ranks must call this function. A model can only have one set of rank-local tensors, sharded
+    along one mesh axis. If a shard has replicas along other axes, their gradients are averaged
+    after the backward pass rather than overlapped with it. Lightning's model summary only counts
+    rank 0's parameters.
 
     Args:
-        module: The full model. In a LightningModule, call this in ``__init__`` or, except with
-            ``ddp_spawn``, in ``setup``. Elsewhere, call it once the model is built, and before
-            ``fabric.setup`` or ``DistributedDataParallel``.
-        exchange: An Exchange over all ranks, with the adapter of the runtime.
-        names: Submodules, parameters or buffers, such as ``"head"`` or ``"blocks.*.expert"``. They
-            may have different shapes, and may exist on only some ranks. Under a Trainer, they may
-            be created later, in ``configure_model``. A tensor that is tied to a local tensor is
-            local under all its names.
-        samples: Required. With ``"split"``, the ranks divide one dataset, so their batches differ.
-            With ``"same"``, the ranks along ``axis`` get the same batches. With ``"own"``, they may
-            get anything. This changes no loader, but the ranks compare their first training batch,
-            or without a Trainer, the first arguments of DDP. A loop without DDP is not checked.
-        axis: The mesh axis along which the shards differ. Along the other axes, they are data
-            parallel. By default, every rank has its own shard.
-        dims: The local tensors that are slices of one tensor, in the order of the ranks, each with
-            the dimension along which it is split, as in ``{"head": 0}``. Its keys are patterns too.
+        module: The full model. In a LightningModule, call this function in ``__init__``, or in
+            ``setup`` if you aren't using ``ddp_spawn``. Outside a LightningModule, call it after
+            building the model and before ``fabric.setup`` or ``DistributedDataParallel``.
+        exchange: An Exchange over all ranks that uses your framework's adapter.
+        names: The submodules, parameters or buffers to mark, e.g. ``"head"`` or
+            ``"blocks.*.expert"``. They can have different shapes on different ranks, and don't have
+            to exist on every rank. With a Trainer, you can create them later, in
+            ``configure_model``. If a tensor is tied to a rank-local tensor, it's rank-local under
+            all of its names.
+        samples: Required. Pass ``"split"`` if the ranks split one dataset and so get different
+            batches, ``"same"`` if the ranks along ``axis`` get the same batches, or ``"own"`` for
+            anything else. This doesn't modify your loaders. It's used to check the first training
+            batch across ranks or, without a Trainer, the first arguments passed to DDP. A custom
+            loop that doesn't use DDP isn't checked.
+        axis: The mesh axis that the model is sharded along. The other axes are data parallel. By
+            default, every rank has its own shard.
+        dims: Identifies rank-local tensors that are slices of one larger tensor, in rank order.
+            Maps each name to the dimension it's split along, e.g. ``{"head": 0}``. Like ``names``,
+            the keys can be patterns.
 
     Returns:
-        The object that a custom loop uses to clip and save. It's also available as
+        An object for clipping and saving in a custom training loop. It's also available as
         ``module.rank_local_parameters``.
 
     Raises:
-        ArgumentError: No rank has a tensor under one of the names, ``exchange`` spans only some
-            ranks, or a rank-local module has a ``SyncBatchNorm``, or is lazy or on the meta device.
-            Or ``samples`` is missing, or a value of ``dims`` is not one integer.
-        ContextError: DDP has already wrapped the module, the strategy is a built-in one, or the
-            optimizer is ``LBFGS`` or ``ZeroRedundancyOptimizer``.
-        ExchangeMismatch: The ranks differ in a tensor that is not named. It is also raised later,
-            if a Trainer's first batch contradicts ``samples``. Other loops only warn.
+        ArgumentError: If one of the names doesn't match a tensor on any rank, if ``exchange``
+            doesn't cover all ranks, or if a rank-local module contains a ``SyncBatchNorm``, is lazy
+            or is on the meta device. Also raised if ``samples`` is missing or a value in ``dims``
+            isn't a single integer.
+        ContextError: If the module is already wrapped in DDP, if you're using a built-in strategy,
+            or if the optimizer is ``LBFGS`` or ``ZeroRedundancyOptimizer``.
+        ExchangeMismatch: If a tensor that isn't in ``names`` is missing or has a different shape on
+            some ranks. Also raised later if a Trainer's first batch doesn't match ``samples``.
+            Other training loops only get a warning for that.
 
     Example:
         >>> def program(adapter):
@@ -99,7 +108,7 @@ def rank_local(
         >>> simulate(2, program)
         [5.0, 5.0]
 
-    Source: the expert parallelism of GShard (Lepikhin et al., 2020), and Megatron's clipping.
+    Source: GShard's expert parallelism (Lepikhin et al., 2020) and Megatron's gradient clipping.
     """
     known: Sequence[object] = names
     if not known or not all(isinstance(name, str) for name in known):
@@ -132,32 +141,40 @@ def independent_replicas(
     axis: str | None = None,
     init_sync: bool | None = None,
 ) -> RankLocalParameters:
-    """Train a model of its own on each rank, as gossip, local SGD, DiLoCo and populations do.
+    """Train a separate model on each rank.
 
-    A Trainer or Fabric needs ``strategy=RankLocalStrategy()``, which wraps and saves this
-    module. Each replica keeps its weights, the gradient of its own loss and its own clipping norm.
-    An fp16 overflow skips the step on all ranks. A checkpoint is one file with all replicas,
-    which resumes with the same number of replicas. A single process loads the first replica and
-    warns; :func:`read_checkpoint` returns every replica. All ranks must call this function.
+    Use this for gossip, local SGD, DiLoCo or population-based training. All ranks must call it.
+    With a Trainer or Fabric, you also need ``strategy=RankLocalStrategy()``, which takes care of
+    wrapping and saving the module.
 
-    After an exception, a replica may be one step ahead of the rank that failed. The checkpoint then
-    keeps each replica's own weights and the step count of rank 0, and warns.
+    Each replica has its own weights, gets the gradient of its own loss, and is clipped by its own
+    norm. An fp16 overflow skips the step on all ranks. A checkpoint is a single file containing all
+    the replicas, and can be resumed with the same number of replicas. If you load it in a single
+    process, you get the first replica and a warning. Use :func:`read_checkpoint` to get all of
+    them.
+
+    After an exception, a replica may be one step ahead of the rank that failed. In that case, the
+    checkpoint stores each replica's own weights along with rank 0's step count, and you get a
+    warning.
 
     Args:
         module: See :func:`rank_local`.
-        exchange: An Exchange over all ranks, with the adapter of the runtime.
-        axis: The mesh axis along which the replicas differ. Along the other axes, ranks train the
-            same replica with data parallelism. By default, every rank has a replica of its own.
-        init_sync: If True, all replicas start from the weights of rank 0, unless they have been
-            trained or resumed since this call. If False, each keeps its own. The default is like
-            False, but warns if the weights differ and torch has not been seeded.
+        exchange: An Exchange over all ranks that uses your framework's adapter.
+        axis: The mesh axis along which the replicas differ. Ranks along the other axes train the
+            same replica using data parallelism. By default, every rank has its own replica.
+        init_sync: If True, all replicas start from rank 0's weights, unless they've been trained or
+            resumed from a checkpoint since this call. If False, each replica keeps its own weights.
+            The default behaves like False, but warns if the weights differ and you haven't seeded
+            PyTorch.
 
     Returns:
-        The object with which a plain loop saves. It is also ``module.rank_local_parameters``.
+        An object for saving checkpoints in a custom training loop. It's also available as
+        ``module.rank_local_parameters``.
 
     Raises:
-        ArgumentError: ``exchange`` spans only some ranks, or the module has a ``SyncBatchNorm``.
-        ContextError: DDP has already wrapped the module, or the strategy is a built-in one.
+        ArgumentError: If ``exchange`` doesn't cover all ranks, or the module contains a
+            ``SyncBatchNorm``.
+        ContextError: If the module is already wrapped in DDP, or you're using a built-in strategy.
 
     Example:
         >>> def program(adapter):
@@ -198,10 +215,11 @@ def _mark_module(
 
 
 class RankLocalParameters:
-    """The tensors of a model that differ between ranks. :func:`rank_local` returns this.
+    """Clips, saves and loads a model with rank-local tensors. Returned by :func:`rank_local`.
 
-    ``RankLocalStrategy`` calls these methods by itself. A plain loop uses them in place of
-    torch's, and wraps the model in DDP only if some trainable parameter is shared::
+    ``RankLocalStrategy`` calls these methods automatically. In a custom training loop, use them
+    instead of their PyTorch equivalents, and only wrap the model in DDP if it has at least one
+    trainable shared parameter::
 
         local_params = rank_local(model, exchange, "expert", samples="split")
         wrapped = DistributedDataParallel(model)
@@ -211,7 +229,7 @@ class RankLocalParameters:
         optimizer.step()
         local_params.save("last.ckpt", {"model": model, "optimizer": optimizer})
 
-    The object is copied and pickled with its module.
+    This object is copied and pickled along with its module.
     """
 
     def __init__(self, local_state: RankLocalState) -> None:
@@ -227,20 +245,22 @@ class RankLocalParameters:
     ) -> Tensor:
         """Clip gradients in place by the norm of the full model. All ranks must call this.
 
-        torch's function of the same name would see only this rank's shard, and so scale the shared
-        gradients differently on each rank. Independent replicas use their own norm.
+        PyTorch's ``clip_grad_norm_`` would only see this rank's shard, so it would scale the shared
+        gradients differently on each rank. Independent replicas are each clipped by their own norm.
 
         Args:
-            parameters: This rank's parameters, both local and shared. There may be none.
-            max_norm: The largest norm that is left unchanged.
-            norm_type: The order of the norm. It may be ``inf``.
-            error_if_nonfinite: Whether to raise if the norm is not finite, which synchronizes.
+            parameters: This rank's parameters, both rank-local and shared. Can be empty.
+            max_norm: The maximum norm. Gradients are left unchanged if their norm doesn't exceed
+                it.
+            norm_type: The order of the norm. Can be ``inf``.
+            error_if_nonfinite: Whether to raise an error if the norm isn't finite. This check
+                synchronizes the device.
 
         Returns:
-            The norm before clipping, as a scalar tensor without a gradient.
+            The norm before clipping, as a scalar tensor that doesn't require grad.
 
         Raises:
-            RuntimeError: The norm is not finite, and ``error_if_nonfinite`` is set.
+            RuntimeError: If the norm isn't finite and ``error_if_nonfinite`` is set.
         """
         parameters = [parameters] if isinstance(parameters, Tensor) else list(parameters)
         if self._local_state.independent:
@@ -253,25 +273,26 @@ class RankLocalParameters:
         return norm
 
     def sync_scaler(self, scaler: torch.amp.GradScaler) -> None:
-        """Make a ``GradScaler`` skip a step on all ranks or on none, so that their scales agree.
+        """Make a ``GradScaler`` skip the same steps on all ranks, so their scales stay in sync.
 
-        This replaces one method of ``scaler``. Call it once, on all ranks.
+        This replaces one of ``scaler``'s methods. Call it once on every rank.
         """
         share_overflows(scaler, self._local_state.exchange)
 
     def save(self, path: Path, state: Mapping[str, Any]) -> None:
-        """Save the ``state`` of the full model in one file. All ranks must call this.
+        """Save ``state`` for the full model to a single file. All ranks must call this.
 
-        Rank 0 collects the shards in host memory, and writes the file. If the save is interrupted,
-        the previous checkpoint under ``path`` remains usable. It may be called while an exception
-        is handled, including the one that an exchange raises because another rank has failed.
+        Rank 0 gathers the shards in CPU memory and writes the file. If the save is interrupted, any
+        previous checkpoint at ``path`` is still usable. You can call this while handling an
+        exception, even one that an exchange raised because another rank failed.
 
         Args:
-            path: The file. It may be an fsspec URL.
-            state: Modules, optimizers and other objects with a ``state_dict`` method, or values.
+            path: The file to write. Can be an fsspec URL.
+            state: The objects to save: modules, optimizers, anything else with a ``state_dict``
+                method, or plain values.
 
         Raises:
-            CheckpointError: Another rank could not send its state, or rank 0 could not write it.
+            CheckpointError: If another rank couldn't send its state, or rank 0 couldn't write it.
         """
         checkpoint = {}
         for key, value in state.items():
@@ -281,18 +302,18 @@ class RankLocalParameters:
     def load(
         self, path: Path, state: Mapping[str, Any], *, weights_only: bool = True
     ) -> Checkpoint:
-        """Restore this rank's shard of what :meth:`save` has written. All ranks must call this.
+        """Load this rank's shard from a file written by :meth:`save`. All ranks must call this.
 
         Args:
-            path: The file, which all hosts must be able to read.
-            state: The objects whose ``load_state_dict`` method is called, under the saved keys.
-            weights_only: See ``torch.load``. Pass ``False`` only for files that you trust.
+            path: The file to read. It must be readable from every node.
+            state: The objects to call ``load_state_dict`` on, under the keys they were saved with.
+            weights_only: See ``torch.load``. Only pass ``False`` for files that you trust.
 
         Returns:
-            The remaining entries, such as a step number.
+            The checkpoint's remaining entries, such as a step number.
 
         Raises:
-            CheckpointError: The checkpoint cannot be divided among these ranks.
+            CheckpointError: If the checkpoint can't be split across the current ranks.
         """
         options = {"weights_only": weights_only}
         checkpoint = read_local_checkpoint(self._local_state, path, state, read_file, options)

@@ -1,7 +1,7 @@
 """Defines the metadata that records a state dict's shard, so that no other rank loads it.
 
-The record is in the state dict's metadata, which ``torch.save`` keeps, and ``dict()`` drops.
-An exchange also drops it (see ``flatten.py``), because it moves the weights on purpose.
+It's stored in the state dict's metadata, which ``torch.save`` preserves and ``dict()`` drops.
+Exchanges also drop it (see ``flatten.py``), since sending weights to another rank is deliberate.
 """
 
 from __future__ import annotations
@@ -12,12 +12,12 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
 PROVENANCE_KEY = "rank_local"
-SLICE_SIZES_KEY = "slices"  # A full model's state dict records the sizes of the slices instead.
-ShardId = tuple[int, int]  # For example, (1, 4) stands for the second of four experts.
+SLICE_SIZES_KEY = "slices"  # A full model's state dict records the slice sizes instead.
+ShardId = tuple[int, int]  # For example, (1, 4) means the second of four experts.
 
 
 def without_provenance(metadata: Mapping[str, Mapping[str, Any]]) -> dict[str, dict[str, Any]]:
-    """Return the metadata of a state dict, which has a dict for each module, without provenance."""
+    """Return a copy of a state dict's metadata (one dict per module) with provenance removed."""
     return {
         module: {key: x for key, x in fields.items() if key != PROVENANCE_KEY}
         for module, fields in metadata.items()

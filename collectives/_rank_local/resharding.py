@@ -1,7 +1,7 @@
 """Converts checkpoint entries between the ranks' shards and the full model.
 
-An *entry* is what a checkpoint holds under the name of one of the model's tensors: its value in a
-state dict, or its state in an optimizer. On two ranks, these are the four kinds::
+An *entry* is whatever a checkpoint stores under the name of one of the model's tensors: its value
+in a state dict, or its optimizer state. There are four kinds, shown here for two ranks::
 
                    rank 0                 rank 1                 the file
     shared         trunk: a               trunk: a               trunk: a
@@ -9,14 +9,15 @@ state dict, or its state in an optimizer. On two ranks, these are the four kinds
     a global name  experts.0: b           experts.1: c           experts.0: b, experts.1: c
     by shard       head: d                head: e                head: d and e, by shard
 
-The first three can be divided among any number of ranks. The last is the kind of local tensors that
-have equal names and no ``dims``, and of independent replicas.
+The first three kinds can be loaded on any number of ranks. The last is used for independent
+replicas, and for rank-local tensors that have the same name on multiple ranks and aren't in
+``dims``.
 
-An optimizer numbers its parameters, and the numbers differ between ranks. Its state is therefore
-saved under their names, as ``torch.distributed.checkpoint`` does. A plain optimizer ignores the
-names and assigns the state by position, so the file lists them in the order of one process. If no
-rank knows that order, the list gets an extra item, so that a plain optimizer refuses the state
-instead of assigning it wrongly.
+Optimizers identify parameters by index, and those indices differ across ranks, so we save optimizer
+state by parameter name, like ``torch.distributed.checkpoint`` does. A plain optimizer ignores the
+names and assigns state by position, so the file lists the parameters in the order they'd have in a
+single process. If we can't work out that order, we add an extra item to the list. That makes a
+plain optimizer reject the state instead of assigning it to the wrong parameters.
 """
 
 from __future__ import annotations
@@ -45,32 +46,32 @@ if TYPE_CHECKING:
     from ..exchange import Exchange
     from .selection import Selection, ShardPlacement
 
-Location = tuple[Any, ...]  # The keys that lead from a checkpoint to one of its values.
-# The prefixes that turn keys into names: {"": "head."} for a submodule, {"ema.": ""} for a wrapper.
+Location = tuple[Any, ...]  # The sequence of keys that leads to a value in a checkpoint.
+# Maps checkpoint key prefixes to the model's name prefixes, e.g. {"": "head."} for a submodule or
+# {"ema.": ""} for a wrapper.
 Scope = dict[str, str]
 FULL_MODEL = {"": ""}
 MISSING: Any = object()
-PARAMS = (
-    ""  # This stands for a name in the entry that lists the parameters of an optimizer's group.
-)
+PARAMS = ""  # The placeholder name for the entry that lists an optimizer group's parameters.
 
-# Like the name of any parameter outside of the model, this starts with "#".
+# Starts with "#", like the names we give to parameters that aren't in the model.
 _UNORDERED = "# The order of these parameters in one process is unknown; match them by name."
 
 _WRAPPERS = re.compile(
     r"^((module|_orig_mod)\.)+"
-)  # DDP, AveragedModel and torch.compile add these.
+)  # Prefixes added by DDP, AveragedModel and torch.compile.
 
 
 class Resharder:
-    """Merges and splits the entries of a model's checkpoint. All ranks must construct it together.
+    """Merges and splits a model's checkpoint entries. All ranks must construct it together.
 
     Attributes:
         placement: This rank's shard and its replicas.
-        shard_sizes: For each local name on any rank, the shards that have it and their slice sizes.
+        shard_sizes: For each rank-local name on any rank, maps the shards that have it to their
+            slice sizes.
 
     Raises:
-        ArgumentError: The slices of a tensor cannot be concatenated.
+        ArgumentError: If a tensor's slices can't be concatenated.
     """
 
     def __init__(self, selection: Selection, exchange: Exchange) -> None:
@@ -107,7 +108,7 @@ class Resharder:
     def _check_slice(
         self, name: str, dim: int, shape: list[int], other_sizes: dict[str, list[int]]
     ) -> int:
-        """Return the size of a slice, and check its other dimensions against earlier slices."""
+        """Return a slice's size, after checking that its other dimensions match earlier slices."""
         others = shape[:dim] + shape[dim + 1 :]
         if dim >= len(shape) or other_sizes.setdefault(name, others) != others:
             problem = f"{name} of shape {tuple(shape)} is not a slice along dim {dim}"
@@ -125,13 +126,13 @@ class Resharder:
     def map_entries(
         self, function: Callable[[Location, str, Any], Any], tree: Any, at: Location, scope: Scope
     ) -> Any:
-        """Copy the containers of a tree, and replace each entry by ``function(at, name, value)``.
+        """Copy a tree's containers, replacing each entry with ``function(at, name, value)``.
 
         Args:
-            function: It returns ``MISSING`` to remove the entry.
+            function: Returns the new value, or ``MISSING`` to remove the entry.
             tree: A subtree of a checkpoint.
-            at: The location of that subtree.
-            scope: How its keys become the names of the model.
+            at: The subtree's location in the checkpoint.
+            scope: How to translate its keys into the model's tensor names.
         """
         if type(tree) is list:
             return [self.map_entries(function, x, (*at, i), scope) for i, x in enumerate(tree)]
@@ -151,7 +152,7 @@ class Resharder:
         return mapped
 
     def _find_names(self, tree: dict[Any, Any], at: Location, scope: Scope) -> dict[Any, str]:
-        """Return the name of each entry of a dict, if it is a state dict or a subset of one."""
+        """Map a dict's keys to tensor names, if it looks like a full or partial state dict."""
         if at[-2:-1] == ("param_groups",):
             is_named = all(isinstance(name, str) for name in tree.get("params", [0]))
             return {"params": PARAMS} if is_named else {}
@@ -162,15 +163,15 @@ class Resharder:
                 name = new + text.removeprefix(prefix)
                 if text.startswith(prefix) and (name in self._entries or name in self.shard_sizes):
                     names[key] = name
-        # An option may happen to have the name of a tensor.
+        # Check the values too, since a config option could happen to share a tensor's name.
         is_state = any(isinstance(tree[key], Tensor | dict) for key in names)
         return names if is_state else {}
 
     def name_parameters(self, saved: Any, optimizer: Optimizer) -> Any:
-        """Return an optimizer's state dict with the names of its parameters as their keys.
+        """Rekey an optimizer's state dict by parameter name.
 
-        If the state dict already has names, they are put in the order of the optimizer. A state
-        dict that does not fit the optimizer, or is not of torch's form, is returned as it is.
+        If it's already keyed by name, reorder the names to match the optimizer. If it doesn't match
+        the optimizer or isn't in PyTorch's standard format, return it unchanged.
         """
         groups = optimizer.param_groups
         is_usual = isinstance(saved, dict) and saved.keys() >= {"state", "param_groups"}
@@ -185,7 +186,7 @@ class Resharder:
         named_groups = []
         for group, saved_group in zip(groups, saved["param_groups"], strict=True):
             group_names = [names[id(x)] for x in group["params"]]
-            # Numbers, and names that have changed, are matched by their positions.
+            # Match integer keys and renamed parameters by position.
             keys = dict.fromkeys(saved_group["params"])
             unknown = [key for key in keys if key not in known and not str(key).startswith("#")]
             missing = [name for name in group_names if name not in keys]
@@ -197,13 +198,16 @@ class Resharder:
             options = {key: x for key, x in saved_group.items() if key != "param_names"}
             named_groups.append({**options, "params": group_names})
         for name in known.difference(*[group["params"] for group in named_groups]):
-            state.pop(name, None)  # Another rank has this parameter in this optimizer.
+            state.pop(name, None)  # Only another rank's optimizer has this parameter.
         return {**saved, "state": state, "param_groups": named_groups}
 
     # ---- from the shards to the full model -------------------------------------------------------
 
     def merge(self, name: str, by_shard: Mapping[int, Any]) -> Any:
-        """Return the file's entry. Tensors from shards other than 0 may still be unfilled."""
+        """Merge the shards' values into the file's entry.
+
+        Tensors from shards other than 0 may be allocated but not yet received.
+        """
         first, *_ = by_shard.values()
         if name == PARAMS:
             return _merge_orders(list(by_shard.values()))
@@ -223,7 +227,7 @@ class Resharder:
         return {"by_shard": dict(by_shard), "num_shards": self.placement.num_shards}
 
     def _join_slices(self, name: str, by_shard: Mapping[int, Any]) -> Any:
-        """Concatenate tensors that have the sizes of the slices, and keep equal numbers once."""
+        """Concatenate tensors that match the slice sizes, and store identical scalars only once."""
         values = list(by_shard.values())
         first = values[0]
         if all(isinstance(x, dict) and x.keys() == first.keys() for x in values):
@@ -244,21 +248,21 @@ class Resharder:
             if shard == 0:
                 destination.copy_(x)
             else:
-                x.set_(destination)  # Receive the slice in place, without extra memory.
+                x.set_(destination)  # Receive the slice in place, so it needs no extra memory.
         return full
 
     # ---- from the full model to a shard ----------------------------------------------------------
 
     def select(self, name: str, value: Any, *, is_strict: bool) -> Any:
-        """Return what this rank needs of an entry of the file, which may be ``MISSING``.
+        """Return this rank's portion of a checkpoint entry, or ``MISSING`` if it has none.
 
         Args:
-            name: The name of the entry.
-            value: Its value.
-            is_strict: Whether it is certain that the entry is meant for this model.
+            name: The entry's name.
+            value: The entry's value.
+            is_strict: Whether we know for sure that the entry belongs to this model.
 
         Raises:
-            CheckpointError: The entry cannot be divided among the shards.
+            CheckpointError: If the entry can't be split across the shards.
         """
         if name == PARAMS:
             names = [key for key in value if key in self._entries or key not in self.shard_sizes]
@@ -289,7 +293,7 @@ class Resharder:
         return self._take_slice(name, value)
 
     def _take_slice(self, name: str, value: Any) -> Any:
-        """Undo :meth:`_join_slices`, also for other sizes than those that were joined."""
+        """Undo :meth:`_join_slices`, even if the slice sizes have changed since saving."""
         if is_by_shard(value):
             return self._select_shard(name, value)
         if name not in self._dims:
@@ -301,7 +305,7 @@ class Resharder:
         if not _has_size(value, dim, sum(sizes.values())):
             return value
         slices = dict(zip(sizes, value.split(list(sizes.values()), dim), strict=True))
-        return slices[self.placement.shard].clone()  # A view would keep the whole tensor alive.
+        return slices[self.placement.shard].clone()  # A view would keep the full tensor alive.
 
     def _select_shard(self, name: str, value: dict[str, Any]) -> Any:
         num_shards = self.placement.num_shards
@@ -327,17 +331,17 @@ BY_SHARD_HINT = (
 
 
 def is_by_shard(value: object) -> TypeGuard[dict[str, Any]]:
-    """Return whether an entry of the file has a value for each shard."""
+    """Return whether a checkpoint entry stores a separate value for each shard."""
     return isinstance(value, dict) and value.keys() == {"by_shard", "num_shards"}
 
 
 def describe_shards(name: str, value: dict[str, Any]) -> str:
-    """Return the beginning of an error message about such an entry."""
+    """Return the start of an error message about a per-shard entry."""
     return f"the checkpoint has a different {name} for each of {value['num_shards']} parts"
 
 
 def first_replica(value: dict[str, Any]) -> Any:
-    """Return the value of the first independent replica, for a process that runs only one."""
+    """Return the first independent replica's value, for when we're only running one replica."""
     warnings.warn(
         f"the checkpoint has {value['num_shards']} independent replicas, of which the first is"
         " loaded; to choose one, load read_checkpoint(path)[rank]",
@@ -356,13 +360,13 @@ def _has_size(x: object, dim: int, size: int) -> bool:
 
 
 def _merge_orders(orders: list[list[str]]) -> list[str]:
-    """Merge lists of names, so that ``a 0 2 b`` and ``a 1 b`` give ``a 0 1 2 b``.
+    """Merge ordered lists of names. For example, ``a 0 2 b`` and ``a 1 b`` give ``a 0 1 2 b``.
 
-    The result is the order of the parameters in one process. If the lists do not determine that
-    order, ``_UNORDERED`` is appended.
+    The result is the order the parameters would have in a single process. If the lists don't
+    determine that order, ``_UNORDERED`` is appended.
     """
     common = set(orders[0]).intersection(*orders)
-    runs: dict[str | None, list[str]] = {None: []}  # Each common name, and the others after it.
+    runs: dict[str | None, list[str]] = {None: []}  # Groups names by the preceding common name.
     for names in orders:
         previous = None
         for name in names:
@@ -383,8 +387,8 @@ def _merge_orders(orders: list[list[str]]) -> list[str]:
     position = {name: index for index, name in enumerate(merged)}
     if any(names != sorted(names, key=position.__getitem__) for names in orders):
         return [*merged, _UNORDERED]
-    # The order of two names is known if one rank has both names, or has both of the modules at
-    # which their paths diverge.
+    # We know the relative order of two names if a single rank has both of them, or has both of the
+    # sibling modules where their paths diverge.
     by_rank = [{path for name in names for path in _paths(name)} for names in orders]
     for pair in itertools.pairwise(merged):
         siblings = pair

@@ -38,16 +38,16 @@ def write_checkpoint(
     *,
     step: int = 0,
 ) -> None:
-    """Save the checkpoints of all ranks in one file.
+    """Save every rank's checkpoint to a single file.
 
     Args:
-        local_state: The state of the marked module.
-        path: The file. Only the path that rank 0 passes is used.
-        checkpoint: What this rank saves.
-        state: Maps a key of the checkpoint to the module, optimizer or list of optimizers whose
-            state is under that key. ``None`` marks a key that is known to hold no weights.
-        write: Writes the file.
-        step: The number of optimizer steps that this rank has taken, if it is known.
+        local_state: The module's rank-local state.
+        path: The file to write. Only rank 0's path is used.
+        checkpoint: This rank's checkpoint.
+        state: Maps each checkpoint key to the module, optimizer or list of optimizers that its
+            value came from. Use ``None`` for keys that are known not to contain weights.
+        write: The function that writes the file.
+        step: How many optimizer steps this rank has taken, if known.
     """
     world = local_state.control_exchange
     sync_despite_failure(world, "save_checkpoint")
@@ -75,20 +75,20 @@ def read_local_checkpoint(
     read: Callable[..., Checkpoint],
     options: Mapping[str, Any],
 ) -> Checkpoint:
-    """Return this rank's checkpoint from a file. If any rank cannot, all of them raise.
+    """Read this rank's checkpoint from a file. If any rank fails, they all raise an error.
 
     Args:
-        local_state: The state of the marked module.
-        path: The file.
+        local_state: The module's rank-local state.
+        path: The file to read.
         state: See :func:`write_checkpoint`.
-        read: Reads the file.
-        options: The keyword arguments of ``read``. ``weights_only`` also applies to the state that
-            only this rank has saved.
+        read: The function that reads the file.
+        options: Keyword arguments for ``read``. ``weights_only`` also applies when deserializing
+            this rank's per-rank state.
     """
     world = local_state.control_exchange
     scopes = _find_scopes(local_state, state)
     if any(scopes.values()):
-        local_state.weights.is_new = False  # Even a submodule's checkpoint must survive init_sync.
+        local_state.weights.is_new = False  # Keep init_sync from overwriting what we load.
     path = agree_on_path(world, path)
     resharder = Resharder(local_state.selection, world)
 
@@ -105,7 +105,7 @@ def read_local_checkpoint(
 def match_optimizers(
     local_state: RankLocalState, states: Sequence[Any], optimizers: Sequence[Optimizer]
 ) -> list[Any]:
-    """Fit this rank's saved states to optimizers that did not yet exist when they were read."""
+    """Match this rank's saved states to optimizers that were created after loading the file."""
     world = local_state.control_exchange
     resharder = Resharder(local_state.selection, world)
 
@@ -136,7 +136,7 @@ def _name_parameters(
     checkpoint: Checkpoint,
     state: Mapping[str, Any],
 ) -> Checkpoint:
-    """Return a checkpoint whose optimizers have their state under the names of the parameters."""
+    """Return a copy of the checkpoint with its optimizer states keyed by parameter name."""
     named = dict(checkpoint)
     for key in state.keys() & checkpoint.keys():
         owner = state[key]
@@ -149,7 +149,7 @@ def _name_parameters(
 
 
 def _find_scopes(local_state: RankLocalState, state: Mapping[str, Any]) -> Scopes:
-    """Return the scope of each key of a checkpoint for which ``state`` tells what it holds."""
+    """Return the scope of every checkpoint key whose contents we can infer from ``state``."""
     scopes = {}
     for key, owner in state.items():
         if isinstance(owner, nn.Module):
@@ -162,7 +162,7 @@ def _find_scopes(local_state: RankLocalState, state: Mapping[str, Any]) -> Scope
 
 
 def _find_scope(local_state: RankLocalState, owner: nn.Module) -> Scope:
-    """Find the marked module, its submodules and its copies inside ``owner``."""
+    """Find the ``rank_local`` module, its submodules and its copies inside ``owner``."""
     prefixes = {inner: f"{name}." for name, inner in local_state.module.named_modules() if name}
     scope: Scope = {}
     for path, inner in owner.named_modules():

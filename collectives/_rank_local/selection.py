@@ -34,13 +34,13 @@ if TYPE_CHECKING:
 class ShardPlacement(NamedTuple):
     """Describes which shard of a model a rank has, and which other ranks have the same one.
 
-    On ``Mesh((2, 3), axes=("data", "expert"))`` with ``axis="expert"``, rank 4 holds shard 1 of 3,
-    and the replicas of that shard are on ranks 1 and 4.
+    For example, on ``Mesh((2, 3), axes=("data", "expert"))`` with ``axis="expert"``, rank 4 has
+    shard 1 of 3, and that shard is replicated on ranks 1 and 4.
 
     Args:
-        shard: The index of the shard that this rank holds.
-        num_shards: The number of different shards.
-        replicas: The ranks that hold the same shard.
+        shard: The index of this rank's shard.
+        num_shards: The number of distinct shards.
+        replicas: The ranks that have the same shard.
     """
 
     shard: int
@@ -50,15 +50,15 @@ class ShardPlacement(NamedTuple):
 
 @dataclass(frozen=True)
 class Selection:
-    """The arguments of ``rank_local`` or ``independent_replicas``.
+    """The arguments passed to ``rank_local`` or ``independent_replicas``.
 
     Args:
         module: The full model.
-        names: Patterns for the local tensors, or for the submodules that hold them.
-        axis: The mesh axis along which the shards differ, or ``None`` if all ranks differ.
-        independent: Whether each shard is a full model with a loss of its own.
+        names: Patterns that match the rank-local tensors, or the submodules that contain them.
+        axis: The mesh axis that the model is sharded along, or ``None`` for one shard per rank.
+        independent: Whether each shard is a full model with its own loss.
         samples: Which samples the ranks need: ``"split"``, ``"same"`` or ``"own"``.
-        dims: Patterns for the local tensors that are slices, with the dimension of each.
+        dims: Maps patterns for sliced tensors to the dimension they're split along.
     """
 
     module: nn.Module
@@ -70,17 +70,17 @@ class Selection:
 
     @property
     def operation(self) -> str:
-        """The function that the user has called."""
+        """The name of the function that the user called."""
         if self.independent:
             return "independent_replicas"
         return "rank_local"
 
     def includes(self, key: str) -> bool:
-        """Return whether a key of ``state_dict()`` or ``named_modules()`` matches a name."""
+        """Return whether a ``state_dict()`` or ``named_modules()`` key matches any of ``names``."""
         return any(_matches(key, name) for name in self.names)
 
     def tensors(self) -> dict[str, Tensor]:
-        """Return the local parameters and buffers, under each of their names if they are tied."""
+        """Return the rank-local parameters and buffers. Tied ones appear under every name."""
         module = self.module
         tensors: dict[str, Tensor] = {}
         tensors.update(module.named_parameters(remove_duplicate=False))
@@ -89,12 +89,13 @@ class Selection:
         return {key: x for key, x in tensors.items() if id(x) in chosen}
 
     def entries(self) -> dict[str, Any]:
-        """Return the state dict of the model, with the tensors themselves as its values."""
-        # A wrapper, as for activation checkpointing, may hide itself from the keys.
+        """Return the model's state dict, containing the actual tensors instead of detached ones."""
+        # Use state_dict's keys, because wrappers (e.g. for activation checkpointing) may strip
+        # their own prefix from them.
         return nn.Module.state_dict(self.module, keep_vars=True)
 
     def find_dims(self) -> dict[int, int]:
-        """Return the dimension of each local tensor that is a slice, under its ``id``."""
+        """Map the ``id`` of each sliced rank-local tensor to the dimension it's split along."""
         tensors = self.tensors()
         by_tensor = {}
         for pattern, dim in self.dims.items():  # A later pattern takes precedence.
@@ -122,10 +123,10 @@ class Selection:
         )
 
     def hide_from_ddp(self) -> None:
-        """Keep a DDP wrapper that is created later from copying and averaging the tensors."""
+        """Stop any future DDP wrapper from broadcasting or averaging the rank-local tensors."""
         names = list(self.tensors())
         _ignore_in_ddp(self.module, names)
-        # DDP may wrap a submodule instead, such as the generator of a GAN.
+        # DDP might wrap a submodule instead, such as a GAN's generator.
         for key, inner in self.module.named_modules():
             if inner is self.module:
                 continue
@@ -135,13 +136,13 @@ class Selection:
                 _ignore_in_ddp(inner, inner_names)
 
     def hide_future_buffers(self, ddp: DistributedDataParallel) -> None:
-        """Keep DDP from copying buffers that a shard registers later, such as a pruning mask."""
+        """Stop DDP from broadcasting buffers that a shard registers later, e.g. a pruning mask."""
         ddp.parameters_to_ignore = _NamesAndPatterns(ddp.parameters_to_ignore, self.names)
 
     # ---- checks ----------------------------------------------------------------------------------
 
     def check_ranks(self, exchange: Exchange) -> None:
-        """Raise unless all ranks of the job agree, and some rank has each name."""
+        """Check that all ranks use the same options, and that each name exists on some rank."""
         self._check_spans_job(exchange)
         local_report = [self._names_with_tensors(), repr((self.axis, self.samples))]
         kind = tuple[list[str], str]
@@ -174,7 +175,7 @@ class Selection:
             )
 
     def _names_with_tensors(self) -> list[str]:
-        """Return the names under which this rank has a parameter or buffer."""
+        """Return the patterns that match at least one parameter or buffer on this rank."""
         keys = list(self.tensors())
         found = []
         for name in (*self.names, *self.dims):
@@ -184,7 +185,7 @@ class Selection:
         return found
 
     def check_modules(self, exchange: Exchange) -> None:
-        """Raise if a local tensor has no values, or other code takes it for a replica."""
+        """Raise if a rank-local tensor has no data, or would be treated as replicated."""
         for key, x in self.tensors().items():
             if nn.parameter.is_lazy(x) or x.is_meta:
                 problem = f"{key} is lazy or on the meta device"
@@ -205,7 +206,7 @@ class Selection:
                 raise rank_error(exchange, self.operation, problem, hint, kind=ContextError)
 
     def check_ddp(self, ddp: DistributedDataParallel, exchange: Exchange) -> None:
-        """Raise if a DDP wrapper treats the local tensors as replicas."""
+        """Raise an error if a DDP wrapper treats the rank-local tensors as replicated."""
         local = {id(x) for x in self.tensors().values()}
         copied = []
         for key, x in named_tensors(ddp.module):
@@ -225,7 +226,7 @@ class Selection:
 
 
 class _NamesAndPatterns(set[str]):
-    """A set that also contains every name that matches one of some patterns."""
+    """A set of names whose ``in`` test also accepts any name that matches one of the patterns."""
 
     def __init__(self, names: Iterable[str] = (), patterns: tuple[str, ...] = ()) -> None:
         super().__init__(names)
@@ -239,17 +240,17 @@ class _NamesAndPatterns(set[str]):
 
 
 def _ignore_in_ddp(module: nn.Module, names: Iterable[str]) -> None:
-    """Add tensors to those that DDP ignores, under every name by which it may know them."""
+    """Add tensors to DDP's ignore list, under every name that DDP might use for them."""
     ignored = ignored_by_ddp(module)
     for name in names:
         ignored.add(name)
         ignored.add(f"_orig_mod.{name}")  # DDP may wrap the result of torch.compile.
         if "." not in name:
-            ignored.add(f".{name}")  # DDP's reducer puts a dot before a parameter of the root.
+            ignored.add(f".{name}")  # DDP's reducer prefixes top-level parameters with a dot.
     set_ignored_by_ddp(module, ignored)
 
 
 def _matches(key: str, name: str) -> bool:
-    """Return whether a pattern matches a key, or one of the submodules on the way to it."""
-    spellings = {key, without_wrappers(key)}  # A submodule may be wrapped after it was named.
+    """Return whether a pattern matches a key or any of its parent modules."""
+    spellings = {key, without_wrappers(key)}  # Submodules may get wrapped after rank_local.
     return any(fnmatchcase(x, name) or fnmatchcase(x, f"{name}.*") for x in spellings)

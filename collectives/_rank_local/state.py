@@ -38,16 +38,14 @@ if TYPE_CHECKING:
     from .selection import Selection
 
 _ATTRIBUTE = "_rank_local_state"
-_HISTORY = (
-    "_rank_local_history"  # The Exchange of a marked module has a _ExchangeHistory of this name.
-)
-# The state of each marked module, under a key that Dynamo can hold. Such a module may call any
-# Exchange, and also `functional`.
+_HISTORY = "_rank_local_history"  # The attribute that stores an Exchange's _ExchangeHistory.
+# The state of every rank_local module, under a key that Dynamo can treat as a constant. This is
+# global because these modules can call any Exchange, as well as `functional`.
 _states_by_key: weakref.WeakValueDictionary[str, RankLocalState] = weakref.WeakValueDictionary()
 
 
 def find_local_state(module: object) -> RankLocalState | None:
-    """Return the state of a marked module, also through a DDP wrapper, or ``None``."""
+    """Return a module's rank-local state, or ``None``. Looks inside a DDP wrapper if necessary."""
     if isinstance(module, DistributedDataParallel):
         module = module.module
     local_state = getattr(module, _ATTRIBUTE, None)
@@ -55,9 +53,10 @@ def find_local_state(module: object) -> RankLocalState | None:
 
 
 class RankLocalState:
-    """The state that ``rank_local`` or ``independent_replicas`` gives a module.
+    """The state that ``rank_local`` or ``independent_replicas`` attaches to a module.
 
-    It is copied and pickled with the module. An adapter drives a run like this, on all ranks::
+    It's copied and pickled along with the module. During a run, an adapter makes these calls on
+    every rank::
 
         local_state.prepare()  # The model is on its device, and DDP has not wrapped it yet.
         local_state.watch_ddp(DistributedDataParallel(local_state.module))
@@ -71,13 +70,13 @@ class RankLocalState:
         local_state.warn_if_drifted()
         local_state.end_run()
 
-    A plain loop makes none of these calls after the first, so hooks take their place in each step.
+    In a custom training loop, only ``prepare`` is called, and hooks do the per-step work instead.
 
     Attributes:
-        operation: The function that the user has called, for error messages.
-        exchange: The user's Exchange, for the traffic of a step.
-        companion: The Exchange for all other traffic.
-        weights: What is known about the values that the module holds.
+        operation: The name of the function that the user called, for error messages.
+        exchange: The user's Exchange, used for communication during a training step.
+        control_exchange: The Exchange used for all other communication.
+        weights: Tracks which shard the module's weights belong to.
     """
 
     def __init__(self, selection: Selection, exchange: Exchange, *, init_sync: bool | None) -> None:
@@ -94,7 +93,7 @@ class RankLocalState:
         self._register()
 
     def _register(self) -> None:
-        self._key = str(id(self))  # Dynamo would make an integer symbolic.
+        self._key = str(id(self))  # A string, because Dynamo would make an integer symbolic.
         _states_by_key[self._key] = self
 
     def __getstate__(self) -> dict[str, Any]:
@@ -113,7 +112,7 @@ class RankLocalState:
     # ---- marking ---------------------------------------------------------------------------------
 
     def install(self) -> None:
-        """Mark the module, and let the adapter start a run, now or later."""
+        """Attach this state to the module, and let the adapter start a run now or later."""
         module = self.module
         earlier = find_local_state(module)
         if earlier is not None:
@@ -122,14 +121,15 @@ class RankLocalState:
         vars(module)[_ATTRIBUTE] = self
         vars(self.exchange).setdefault(_HISTORY, _ExchangeHistory())
         if earlier is None:
-            # These hooks are plain functions, so in a copied module they find the copy's state.
+            # These hooks are plain functions rather than bound methods, so in a copy of the module,
+            # they use the copy's state.
             module.register_forward_pre_hook(_before_forward, with_kwargs=True)
             module.register_forward_hook(_after_forward)
             module.register_state_dict_post_hook(_after_state_dict)
             module.register_load_state_dict_pre_hook(_before_load_state_dict)
 
     def _take_over_from(self, earlier: RankLocalState) -> None:
-        """Replace the state from an earlier, identical call on the same module."""
+        """Replace the state left by an earlier, identical call on the same module."""
         previous = earlier.selection
         if previous != self.selection:
             raise ArgumentError(
@@ -137,7 +137,7 @@ class RankLocalState:
                 f" axis={previous.axis!r}, samples={previous.samples!r}; pass all names in one call"
             )
         self.weights = replace(earlier.weights, exchange=self.control_exchange, is_returning=False)
-        # The earlier state's Exchange may still query that state for the module's shard.
+        # The earlier call's Exchange may still use the old state to look up the module's shard.
         earlier.weights = self.weights
         earlier.end_run()
 
@@ -145,12 +145,12 @@ class RankLocalState:
 
     @property
     def is_prepared(self) -> bool:
-        """Whether a run has been started, and has not ended."""
+        """Whether a run is in progress."""
         return self._grad_hooks is not None
 
     @property
     def grad_hooks(self) -> GradHooks:
-        """The current run's gradient hooks. This raises if no run has started."""
+        """The current run's gradient hooks. Raises an error if no run is in progress."""
         if self._grad_hooks is None:
             raise self._not_set_up()
         return self._grad_hooks
@@ -162,10 +162,10 @@ class RankLocalState:
         )
 
     def prepare(self, *, is_final: bool = True) -> None:
-        """Start a run. All ranks call this before DDP sees the model.
+        """Start a run. All ranks must call this before the model is wrapped in DDP.
 
         Args:
-            is_final: If False, the weights may still be initialized before a further call.
+            is_final: Pass False if the weights might still be initialized before another call.
         """
         self.end_run()
         selection = self.selection
@@ -193,7 +193,7 @@ class RankLocalState:
         self._has_lost_hooks = False
 
     def end_run(self) -> None:
-        """Remove the hooks of the parameters, which another model may reuse."""
+        """Remove the parameter hooks, since another model may reuse the parameters."""
         if self._grad_hooks is not None:
             self._grad_hooks.close()
         self._grad_hooks = None
@@ -201,11 +201,11 @@ class RankLocalState:
     # ---- checks ----------------------------------------------------------------------------------
 
     def watch_ddp(self, ddp: DistributedDataParallel) -> None:
-        """Check the DDP wrapper and follow its steps, without waiting for its first forward."""
+        """Validate and hook the DDP wrapper now, rather than during its first forward pass."""
         self.grad_hooks.watch_ddp(ddp, _before_ddp_forward)
 
     def check_optimizers(self, optimizers: Iterable[object]) -> None:
-        """Raise for an optimizer that needs the same parameters on all ranks."""
+        """Reject any optimizer that requires the same parameters on all ranks."""
         for optimizer in optimizers:
             is_sharded = hasattr(optimizer, "consolidate_state_dict")
             is_global = isinstance(optimizer, torch.optim.LBFGS) and not self.independent
@@ -219,15 +219,16 @@ class RankLocalState:
                 )
 
     def warn_if_drifted(self) -> None:
-        """Warn if the shared parameters differ between ranks. All ranks must call this."""
+        """Warn if the shared parameters differ across ranks. All ranks must call this."""
         warn_if_drifted(self.selection, self.control_exchange)
 
     def check_is_full_model(self, operation: str, *, is_own_exchange: bool) -> None:
-        """Raise if the module holds one shard, and calls an operation of its Exchange on one rank.
+        """Raise an error if a module that contains just one shard uses its Exchange on its own.
 
-        The Exchange may also be used by another model, such as the one that has loaded the
-        checkpoint. So only the modules that are running tell whose operation it is. An operation of
-        another Exchange only warns, because it may have nothing to do with the shards.
+        This runs before single-rank operations. Another model might share the Exchange, e.g. one
+        that loaded the full checkpoint, so we look at which modules are running to find the caller.
+        If the operation is on a different Exchange, we only warn, since it may have nothing to do
+        with the shards.
         """
         if not is_own_exchange:
             was_shard = self.weights.shard_shapes is not None
@@ -243,8 +244,9 @@ class RankLocalState:
                 warnings.warn(str(_missing_shards_error(operation)), stacklevel=1)
 
     def reject_same_loss(self) -> None:
-        """Raise while this model trains shards that expect the sum of the ranks' equal losses."""
-        # Shards that see different samples share no loss, so the call is along another axis.
+        """Reject ``same_loss=True`` while training shards that expect the losses to be summed."""
+        # Shards that see different samples can't have the same loss, so in that case the call must
+        # be along a different axis.
         if (
             self._grad_hooks is None
             or self.selection.samples != "same"
@@ -262,7 +264,7 @@ class RankLocalState:
             )
 
     def check_forward(self) -> None:
-        """Raise if the running forward pass would give the shards wrong gradients."""
+        """Raise an error if the current forward pass would give the shards wrong gradients."""
         ddp = active_ddp()
         if self._grad_hooks is not None:
             self._grad_hooks.check_model()
@@ -291,11 +293,11 @@ def _missing_shards_error(operation: str) -> CollectivesError:
     )
 
 
-# ---- checks of operations ------------------------------------------------------------------------
+# ---- checks that run before operations -----------------------------------------------------------
 
 
 def _list_states() -> list[RankLocalState]:
-    """Return the states of all marked modules, to which another thread may be adding."""
+    """Return every module's rank-local state. Safe even if another thread is adding one."""
     return [
         local_state
         for reference in _states_by_key.valuerefs()
@@ -305,7 +307,7 @@ def _list_states() -> list[RankLocalState]:
 
 @dataclass
 class _ExchangeHistory:
-    """Tells a copy of an Exchange whether the original was used by one rank's shard of a model."""
+    """Records, in a copy of an Exchange, whether the original was used by a sharded model."""
 
     was_used_by_shard: bool = False
 
@@ -315,7 +317,7 @@ class _ExchangeHistory:
 
 
 def _check_full_models(exchange: object, operation: str) -> None:
-    """Before an operation on one rank, raise if its caller is only a shard of a model."""
+    """Before a single-rank operation, raise an error if the caller is only one shard of a model."""
     has_local_state = False
     for local_state in _list_states():
         is_own_exchange = local_state.exchange is exchange
@@ -323,7 +325,7 @@ def _check_full_models(exchange: object, operation: str) -> None:
         local_state.check_is_full_model(operation, is_own_exchange=is_own_exchange)
     history = getattr(exchange, _HISTORY, None)
     if history is not None and history.was_used_by_shard and not has_local_state:
-        warnings.warn(  # Only a submodule has been copied.
+        warnings.warn(  # The user copied a submodule rather than the full model.
             f"{operation}: this Exchange was copied from a model that held only one rank's part,"
             " and now runs on one rank. If its module holds such a part, the result is wrong; save"
             " a checkpoint on all ranks, and load it into a new model",
@@ -335,7 +337,7 @@ single_rank_hooks.append(_check_full_models)
 
 
 def check_same_loss(x: torch.Tensor) -> None:
-    """Raise if a call with ``x`` and ``same_loss=True`` would give any shards wrong gradients."""
+    """Raise an error if passing ``x`` with ``same_loss=True`` would give shards wrong gradients."""
     if torch.is_grad_enabled() and x.requires_grad:
         _reject_same_loss()
 
@@ -346,7 +348,7 @@ def _reject_same_loss() -> None:
         local_state.reject_same_loss()
 
 
-# ---- hooks of the module -------------------------------------------------------------------------
+# ---- module hooks --------------------------------------------------------------------------------
 
 
 def _before_forward(module: nn.Module, *arguments: object) -> None:
@@ -360,7 +362,8 @@ def _before_forward(module: nn.Module, *arguments: object) -> None:
     if local_state._grad_hooks is not None:
         local_state._grad_hooks.start_forward()
         if find_local_state(active_ddp()) is local_state:
-            # In a plain loop, DDP's hook misses the first pass.
+            # In a custom training loop, our hook on the DDP wrapper is installed too late to see
+            # the first forward pass.
             local_state._grad_hooks.check_samples(arguments, is_guess=True)
 
 
@@ -371,8 +374,8 @@ def _check_while_compiling(key: str) -> None:
 
 
 def _after_forward(module: nn.Module, *_: object) -> None:
-    """Warn if a shard has run alone. That is no error, as it may have used only shared layers."""
-    if torch.compiler.is_dynamo_compiling():  # Each instance would need a graph of its own.
+    """Warn if a shard ran on its own. It's not an error, as it may only use shared layers."""
+    if torch.compiler.is_dynamo_compiling():  # Otherwise, each instance would need its own graph.
         return
     local_state: RankLocalState = getattr(module, _ATTRIBUTE)
     if is_single_process() and local_state.weights.is_shard:
@@ -406,6 +409,6 @@ def _before_load_state_dict(
     local = local_state.weights.before_load(
         dict(state_dict), prefix, metadata, local_state._grad_hooks
     )
-    # torch ignores the result of this hook, and loads the dict that it has passed.
+    # Update the dict in place, because PyTorch ignores this hook's return value.
     state_dict.clear()
     state_dict.update(local)

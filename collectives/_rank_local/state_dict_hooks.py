@@ -1,14 +1,14 @@
 """Tracks which shard a module contains, through ``state_dict`` and ``load_state_dict``.
 
-The metadata of a state dict tells what it is (see ``provenance.py``)::
+A state dict's metadata identifies what it contains (see ``provenance.py``)::
 
-    metadata                  the state dict has           on loading it, the module
+    metadata                  the state dict contains      when loading it, the module
     PROVENANCE_KEY: (1, 4)    the second of four shards    checks that this is its shard
     SLICE_SIZES_KEY: sizes    the full model, from a file  extracts its shard
     PROVENANCE_KEY: model_id  all shards, after ddp_spawn  loads shard 0 and stores the others
 
-The last kind exists because ``ddp_spawn`` returns only the state dict of rank 0 to the main
-process. The module there stores all shards until it is saved, or is sent to new ranks.
+We need the last kind because ``ddp_spawn`` only returns rank 0's state dict to the main process.
+The main process's module keeps all the shards until it's saved or sent to a new set of ranks.
 """
 
 from __future__ import annotations
@@ -46,16 +46,16 @@ if TYPE_CHECKING:
 
 @dataclass
 class WeightsState:
-    """What is known about the values that a marked module holds.
+    """Tracks which shard a ``rank_local`` module's weights belong to, and where they came from.
 
     Args:
-        selection: The local tensors.
-        exchange: The Exchange for traffic between steps.
-        shard_id: Which shard the values are, once that is known.
-        shard_shapes: The shapes of the local tensors when they were last known to be a shard.
-        is_new: Whether the values have been neither used in a run nor resumed.
-        model_id: Identifies the module. Its copies keep it, also in other processes.
-        all_shards: After ``ddp_spawn``, the entries of all shards.
+        selection: The rank-local tensors.
+        exchange: The Exchange used for communication between steps.
+        shard_id: The shard that the weights belong to, once we know.
+        shard_shapes: The rank-local tensors' shapes when they were last known to be a shard.
+        is_new: Whether the weights have never been used in a run or loaded from a checkpoint.
+        model_id: Identifies the module. Copies have the same ID, even in other processes.
+        all_shards: Every shard's entries, after a ``ddp_spawn`` run.
         is_returning: Whether this rank is about to return ``all_shards`` to the main process.
     """
 
@@ -70,28 +70,28 @@ class WeightsState:
 
     @property
     def is_shard(self) -> bool:
-        """Whether the module lacks what other ranks hold. Any replica is a full model."""
+        """Whether the module is missing other ranks' weights. False for independent replicas."""
         if self.selection.independent:
             return False
         if self.all_shards:
             return True
-        # Loading new values does not make a shard a full model. But if the names or shapes have
+        # Loading new values doesn't turn a shard into a full model. But if the names or shapes
         # changed, the user may have added the missing tensors.
         return self.shard_shapes is not None and self.shard_shapes == self._shapes()
 
     def set_shard_id(self, shard_id: ShardId | None) -> None:
-        """Record which shard the module holds. ``None`` means that no shard is known."""
+        """Record which shard the module contains, or ``None`` if that's unknown."""
         self.shard_id = shard_id
         if shard_id is not None:
             self.shard_shapes = self._shapes()
 
     def _shapes(self) -> dict[str, Size]:
-        # A lazy parameter has no shape yet, but its data does.
+        # Use .data, because a lazy parameter doesn't have a shape yet.
         return {name: x.data.shape for name, x in self.selection.tensors().items()}
 
     def check_shard_id(self, shard_id: ShardId | None, placement: ShardPlacement) -> None:
         """Raise if the weights of shard ``shard_id`` don't belong on this rank."""
-        # Any replica is a full model.
+        # An independent replica is a full model, so it can go on any rank.
         if (
             shard_id is None
             or shard_id == (placement.shard, placement.num_shards)
@@ -109,10 +109,10 @@ class WeightsState:
             kind=CheckpointError,
         )
 
-    # ---- at the start and the end of a run -------------------------------------------------------
+    # ---- start and end of a run ------------------------------------------------------------------
 
     def load_local_shard(self, resharder: Resharder) -> None:
-        """Give this rank its shard after ``ddp_spawn``, or raise if it holds a different shard."""
+        """Load this rank's shard after ``ddp_spawn``, or check that it has the right one."""
         if self.all_shards and resharder.placement.num_shards > 1:
             full = {"": self.all_shards}
             local = select_local_checkpoint(self.exchange, resharder, full, {"": FULL_MODEL})
@@ -128,7 +128,7 @@ class WeightsState:
             self.check_shard_id(self.shard_id, resharder.placement)
 
     def gather_all_shards(self) -> None:
-        """Send every shard to rank 0, whose state dict then has them. All ranks must call this."""
+        """Gather every shard into rank 0's state dict. All ranks must call this."""
         resharder = Resharder(self.selection, self.exchange)
         local = {"": self.selection.module.state_dict()}
         full = gather_full_checkpoint(self.exchange, resharder, local, {"": FULL_MODEL}).get("", {})
@@ -140,7 +140,7 @@ class WeightsState:
     def after_state_dict(
         self, state_dict: StateDict, prefix: str, metadata: dict[str, Any]
     ) -> None:
-        """As torch's hook, record which shard a state dict is, or add ``all_shards`` to it."""
+        """Record which shard a new state dict contains, or add ``all_shards`` to it."""
         if self.all_shards and (self.is_returning or not dist.is_initialized()):
             state_dict.update({prefix + key: value for key, value in self.all_shards.items()})
             metadata[PROVENANCE_KEY] = self.model_id
@@ -154,7 +154,7 @@ class WeightsState:
         metadata: Mapping[str, Any],
         grad_hooks: GradHooks | None,
     ) -> StateDict:
-        """Return what the module should load of a state dict, and record what it will then hold."""
+        """Return the values the module should load, and record which shard they belong to."""
         provenance = metadata.get(PROVENANCE_KEY)
         if provenance is not None:
             self.is_new = False
@@ -166,10 +166,11 @@ class WeightsState:
             state_dict, shard_id = self._extract_shard(
                 state_dict, prefix, metadata.get(SLICE_SIZES_KEY, {})
             )
-            # There is one shard, but the file's local tensors do not all fit it.
+            # We're loading as a single shard, but some of the file's rank-local tensors don't fit
+            # this module.
             if shard_id == (0, 1):
                 if self.is_shard:
-                    return state_dict  # So the module remains the shard that it is.
+                    return state_dict  # Keep the module's current shard ID.
                 shard_id = None
         self._accept_shard_id(shard_id, state_dict, prefix, grad_hooks)
         return state_dict
@@ -181,7 +182,7 @@ class WeightsState:
         prefix: str,
         grad_hooks: GradHooks | None,
     ) -> None:
-        """Check which shard a state dict is, or remember that until the rank is known."""
+        """Check that a state dict has the right shard, or defer that until we know our rank."""
         local_names = filter(self.selection.includes, self.selection.module.state_dict())
         is_loaded = [prefix + name in state_dict for name in local_names]
         if not any(is_loaded):
@@ -196,15 +197,15 @@ class WeightsState:
     def _extract_shard(
         self, full: StateDict, prefix: str, slices: Mapping[str, list[int]]
     ) -> tuple[StateDict, ShardId | None]:
-        """Return this rank's shard of a checkpoint's full model, and the shard's ID.
+        """Extract this rank's shard from a full-model checkpoint, and return it with its ID.
 
-        This is for ``load_from_checkpoint``. Perhaps only some ranks call that method, so the ranks
-        cannot build a :class:`Resharder` together.
+        This supports ``load_from_checkpoint``. That method might only be called on some ranks, so
+        we can't use a :class:`Resharder`, which all ranks have to construct together.
         """
         selection = self.selection
         shard, num_shards = 0, 1
-        # Without a process group, load as a single shard. The Exchange cannot be asked for its rank
-        # then, because it raises under a launcher until the group exists.
+        # Without a process group, load as a single shard. We can't query the Exchange's rank in
+        # that case, because under a launcher, doing so raises an error until the group exists.
         if dist.is_initialized():
             shard, num_shards, _ = selection.find_placement(self.exchange)
         entries = selection.entries()
@@ -228,7 +229,7 @@ class WeightsState:
         return divided, (shard, num_shards)
 
     def _select_shard(self, key: str, value: dict[str, Any], shard: int, num_shards: int) -> Any:
-        """Return one shard's value of an entry that is stored by shard."""
+        """Return one shard's value from a per-shard entry."""
         if value["num_shards"] == num_shards:
             return value["by_shard"][shard]
         if self.selection.independent:
@@ -236,11 +237,12 @@ class WeightsState:
         raise CheckpointError(f"load_state_dict: {describe_shards(key, value)}; {BY_SHARD_HINT}")
 
     def _keep_all_shards(self, full: StateDict, prefix: str) -> StateDict:
-        """Keep the entries that the module cannot hold, and return the entries of shard 0.
+        """Set aside the entries that don't fit in the module, and return shard 0's entries.
 
-        In each entry that is kept, shard 0 shares the module's memory, so it follows later changes.
+        In the entries we set aside, shard 0 shares memory with the module, so it reflects any later
+        changes to the weights.
         """
-        self.all_shards = {}  # Otherwise, entries() would include the shards of an earlier run.
+        self.all_shards = {}  # Otherwise, entries() would include shards from an earlier run.
         entries = self.selection.entries()
         dims = self.selection.find_dims()
         first = {}
@@ -255,7 +257,7 @@ class WeightsState:
             elif id(x) in dims and value.shape != x.shape:
                 self.all_shards[name] = value
                 dim = dims[id(x)]
-                x.data = value.narrow(dim, 0, x.size(dim))  # Loading alone would only copy it.
+                x.data = value.narrow(dim, 0, x.size(dim))  # Share memory. Loading would only copy.
                 first[key] = x.data
             else:
                 first[key] = value
@@ -263,14 +265,14 @@ class WeightsState:
 
 
 def is_single_process() -> bool:
-    """Return whether this process has no other ranks. After the job, an adapter may raise."""
+    """Return whether this is the only rank. Avoids the adapter, which may raise after the job."""
     if dist.is_initialized():
         return dist.get_world_size() == 1
     return simulated_rank.adapter is None
 
 
 def _fits(value: object, current: object) -> bool:
-    """Return whether the module holds all of an entry of the file."""
+    """Return whether the module has a tensor with the full shape of a checkpoint entry."""
     return current is not None and getattr(value, "shape", None) == getattr(current, "shape", None)
 
 
@@ -282,7 +284,7 @@ def _select_slice(value: Tensor, current: Any, dim: int, sizes: list[int], shard
 
 
 def _with_first_shard(value: dict[str, Any], current: object) -> dict[str, Any]:
-    """Return an entry that is stored by shard, with the module's own tensor as shard 0."""
+    """Return a copy of a per-shard entry that uses the module's own tensor as shard 0."""
     if isinstance(current, Tensor) and 0 in value["by_shard"]:
         return {**value, "by_shard": {**value["by_shard"], 0: current.detach()}}
     return value

@@ -1,7 +1,8 @@
-"""Lets all ranks compare small values on the host, and reach the same verdict.
+"""Lets all ranks compare small values on the CPU and reach the same decision.
 
-A framework's own collectives hang if only some ranks reach them. With these calls, the ranks can
-find that out first, and raise. All ranks must make the same calls. None synchronizes a device.
+A framework's own collectives hang if only some ranks call them. These functions let the ranks
+detect that situation first and raise an error. All ranks must make the same calls. None of them
+synchronize the device.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ T = TypeVar("T")
 
 
 class _ContextOnlyAdapter(Adapter):
-    """Has the context of another adapter, and the defaults of all other hooks."""
+    """Reuses another adapter's context, but keeps the default behavior for all other hooks."""
 
     def __init__(self, adapter: Adapter) -> None:
         self._adapter = adapter
@@ -43,8 +44,9 @@ class _ContextOnlyAdapter(Adapter):
 def control_exchange(exchange: Exchange) -> Exchange:
     """Return an Exchange over the same ranks, for the library's own calls between steps.
 
-    It compares no step numbers, adds nothing to the statistics, and outlives ``close()``. Between
-    steps, a rank may write a checkpoint, so it has the timeout of the process group.
+    It doesn't compare step numbers or count toward the statistics, and it keeps working after the
+    original's ``close()``. It uses the process group's timeout, because a rank may be busy writing
+    a checkpoint between steps.
     """
     settings = exchange._endpoint.settings
     adapter = _ContextOnlyAdapter(exchange._adapter)
@@ -52,15 +54,16 @@ def control_exchange(exchange: Exchange) -> Exchange:
 
 
 def world_exchange(device: torch.device) -> Exchange:
-    """Return an Exchange over the default process group, with the timeout of that group.
+    """Return an Exchange over the default process group, using that group's timeout.
 
-    Messages show its name, so that users do not look for its calls in their own code.
+    Its name appears in error messages, so that users don't go looking for these calls in their own
+    code.
     """
     return Exchange(Ring, GroupAdapter(default_group, device), name="checks of the adapter")
 
 
 def is_equal_across_ranks(exchange: Exchange, operation: str, value: object) -> bool:
-    """Return whether all ranks pass the same JSON value. Only a checksum travels."""
+    """Return whether all ranks passed the same JSON value. Only a checksum is sent."""
     checksum = zlib.crc32(json.dumps(value).encode())
     return all(
         other == [checksum] for other in gather_integers(exchange, CallKey(operation), [checksum])
@@ -70,7 +73,7 @@ def is_equal_across_ranks(exchange: Exchange, operation: str, value: object) -> 
 def find_mismatched_items(
     exchange: Exchange, operation: str, items: Mapping[str, str]
 ) -> list[tuple[str, str]]:
-    """Return the pairs of a name and a text that some ranks pass and others do not."""
+    """Return the ``(name, text)`` pairs that some ranks passed but others didn't."""
     pairs = sorted(items.items())
     if is_equal_across_ranks(exchange, operation, pairs):
         return []
@@ -84,7 +87,7 @@ def find_mismatched_items(
 def run_on_all_ranks(
     exchange: Exchange, operation: str, function: Callable[[], T], kind: type[CollectivesError]
 ) -> T:
-    """Call ``function`` and wait for the other ranks. If it raises on any rank, all raise."""
+    """Call ``function`` and wait for the other ranks. If it fails on any rank, they all raise."""
     try:
         result = function()
     except Exception as error:
@@ -101,13 +104,13 @@ def run_on_all_ranks(
 
 
 def sync_despite_failure(exchange: Exchange, operation: str) -> None:
-    """Wait for all ranks, even if an exception has brought some of them here.
+    """Wait for all ranks, even if some of them got here while handling an exception.
 
-    The others may be waiting in an exchange, which then fails. Once they have handled that error
-    and come here too, all ranks connect anew.
+    The other ranks may be blocked in an exchange, which will then fail. Once they've handled that
+    error and called this function too, all ranks reconnect.
 
     Raises:
-        ExchangeError: A rank has died or cannot be reached, so it will not come.
+        ExchangeError: If a rank died or is unreachable, and so will never arrive.
     """
     communicator = exchange._endpoint.communicator
     if communicator.connection.failure is None:
@@ -130,5 +133,5 @@ def sync_despite_failure(exchange: Exchange, operation: str) -> None:
 
 
 def counter_store(group: ProcessGroup) -> Store:
-    """Return a store in which ranks can count each other without waiting for missing ranks."""
+    """Return a store that ranks can use to count each other without blocking on missing ranks."""
     return group_store(group, "counters")

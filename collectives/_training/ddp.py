@@ -18,34 +18,35 @@ if TYPE_CHECKING:
 
 
 def named_tensors(module: nn.Module) -> list[tuple[str, Tensor]]:
-    """Return the parameters and buffers of a module, with their names."""
+    """Return a module's named parameters and buffers."""
     return [*module.named_parameters(), *module.named_buffers()]
 
 
 def shared_tensors(module: nn.Module) -> dict[str, Tensor]:
-    """Return the parameters and buffers that DDP would keep equal on all ranks."""
+    """Return the parameters and buffers that DDP would keep in sync across ranks."""
     ignored = ignored_by_ddp(module)
     return {name: x for name, x in named_tensors(module) if name not in ignored}
 
 
 def shared_parameters(module: nn.Module) -> dict[str, Tensor]:
-    """Return the parameters among :func:`shared_tensors`."""
+    """Like :func:`shared_tensors`, but only return parameters."""
     return {name: x for name, x in shared_tensors(module).items() if isinstance(x, nn.Parameter)}
 
 
 def needs_ddp(module: nn.Module) -> bool:
-    """Return whether a module has a trainable parameter that DDP does not ignore.
+    """Return whether a module has a trainable parameter that DDP doesn't ignore.
 
-    Otherwise, ``DistributedDataParallel`` rejects the module. It ignores rank-local tensors once
-    they have been prepared.
+    ``DistributedDataParallel`` rejects modules that don't have one. Rank-local tensors only count
+    as ignored after ``RankLocalState.prepare`` has run.
     """
     return any(x.requires_grad for x in shared_parameters(module).values())
 
 
 def check_same_tensors(tensors: Mapping[str, Tensor], exchange: Exchange) -> None:
-    """Raise on all ranks unless they have the same shared tensors.
+    """Check that every rank has the same shared tensors, and raise on all ranks if not.
 
-    DDP compares only the shapes, so it would take one rank's stage for a copy of another's.
+    DDP only compares shapes, so it could mistake one rank's pipeline stage for a replica of
+    another's.
     """
     shapes = {}
     for name, x in tensors.items():

@@ -1,4 +1,4 @@
-"""Finds the weights and buffers that differ between ranks, before DDP overwrites them."""
+"""Finds the weights and buffers that differ across ranks, before DDP overwrites them."""
 
 from __future__ import annotations
 
@@ -18,13 +18,14 @@ if TYPE_CHECKING:
 
     from ..exchange import Exchange
 
-_MAX_HASHED_BYTES = 2**28  # A larger buffer is only summed, because a hash copies it to the host.
+_MAX_HASHED_BYTES = 2**28  # We only sum larger buffers, since hashing requires a CPU copy.
 
 
 class InitialValues(NamedTuple):
-    """The seed of a rank, and the checksums of its shared tensors before DDP overwrites them.
+    """A rank's seed, and the checksums of its shared tensors before DDP overwrites them.
 
-    ``kept_buffers`` has the checksums of the buffers afterward, if DDP will not copy them again.
+    If DDP won't broadcast the buffers again, ``kept_buffers`` contains their checksums from after
+    DDP was constructed.
     """
 
     seed: int
@@ -34,15 +35,15 @@ class InitialValues(NamedTuple):
 
     @classmethod
     def of(cls, module: nn.Module) -> InitialValues:
-        """Read a module's values. This synchronizes its device, but does not communicate."""
+        """Compute a module's checksums. This synchronizes its device but doesn't communicate."""
         parameters = tensor_checksums(shared_parameters(module))
         return cls(torch.initial_seed(), parameters, buffer_checksums(module))
 
 
 def warn_if_initial_values_differ(values: InitialValues, exchange: Exchange) -> None:
-    """Warn on rank 0 about shared tensors that differ although the ranks have the same seed."""
+    """Warn on rank 0 if shared tensors differ across ranks even though the seeds are the same."""
     if not is_equal_across_ranks(exchange, "compare_seeds", values.seed):
-        return  # Replicas then start from different random values, and rely on DDP's broadcast.
+        return  # With different seeds, it's normal to rely on DDP's broadcast to sync the weights.
     kept = find_differing(values.kept_buffers, exchange)
     at_first = find_differing({**values.parameters, **values.buffers}, exchange)
     differing = [name for name in at_first if name not in kept]
@@ -59,7 +60,7 @@ def warn_if_initial_values_differ(values: InitialValues, exchange: Exchange) -> 
 
 
 def buffer_checksums(module: nn.Module) -> dict[str, str]:
-    """Return the checksums of the shared buffers, except statistics of a rank's own batches."""
+    """Return checksums for the shared buffers, except for running batch statistics."""
     statistics = ("running_mean", "running_var", "num_batches_tracked")
     buffers = {
         name: x
@@ -75,25 +76,25 @@ def tensor_checksums(tensors: Mapping[str, Tensor]) -> dict[str, str]:
 
 
 def _checksum(x: Tensor) -> str:
-    # Unlike a sum of floats, a sum of integers does not depend on the order of its terms.
+    # Sum the bits as integers, since unlike a float sum, the result doesn't depend on the order.
     dtype = torch.int32 if x.dtype.itemsize >= 4 else torch.uint8
-    # The view needs a last stride of 1, which a new dimension provides without a copy.
+    # view(dtype) requires the last stride to be 1. Adding a dimension ensures that without a copy.
     bits = x.detach().resolve_conj().resolve_neg().unsqueeze(-1).view(dtype)
-    # Small buffers are hashed, because different masks often have the same sum.
+    # Hash small buffers instead of summing them, because different masks often have the same sum.
     is_hashed = not isinstance(x, nn.Parameter) and x.nbytes <= _MAX_HASHED_BYTES
     return f"{x.shape} {checksum([bits if is_hashed else bits.sum(dtype=dtype)])}"
 
 
 def find_differing(checksums: Mapping[str, str], exchange: Exchange) -> list[str]:
-    """Return the names of the tensors whose values are not the same on all ranks."""
+    """Return the names of the tensors whose values differ across ranks."""
     differing = find_mismatched_items(exchange, "compare_values", checksums)
     return sorted({name for name, _ in differing})
 
 
 def has_dense_values(x: Tensor) -> bool:
-    """Return whether the values of a tensor can be read as bytes."""
+    """Return whether a tensor's values can be read as raw bytes."""
     if nn.parameter.is_lazy(x):
         return False
-    is_wrapper = type(x).__torch_dispatch__ is not Tensor.__torch_dispatch__  # Such as a DTensor.
+    is_wrapper = type(x).__torch_dispatch__ is not Tensor.__torch_dispatch__  # E.g. a DTensor.
     is_special = is_wrapper or x.is_meta or x.is_nested or x.is_quantized
     return x.layout is torch.strided and not is_special

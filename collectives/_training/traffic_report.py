@@ -1,4 +1,4 @@
-"""Measures the traffic of a training loop, and summarizes all ranks' traffic in a table."""
+"""Measures a training loop's traffic, and summarizes it for all ranks in a table."""
 
 from __future__ import annotations
 
@@ -15,9 +15,10 @@ from .._utils.reporting import align
 if TYPE_CHECKING:
     from ..exchange import Exchange
 
-# A rank that is idle for less than this share of its time is not held up by anyone.
+# A rank only counts as delayed if it's idle for more than this fraction of the time.
 _MIN_IDLE_SHARE = 0.02
-# A rank stands out if it has caused this many times as much waiting as any other.
+# To count as the straggler, a rank must cause at least this many times as much waiting as any other
+# rank.
 _MIN_LEAD = 2
 _COLUMNS = ("operation", "calls", "bytes", "waiting", "waited for")
 _FOOTNOTES = (
@@ -27,15 +28,16 @@ _FOOTNOTES = (
 
 
 class Usage(NamedTuple):
-    """How one rank has used one operation.
+    """One rank's statistics for one operation.
 
     Args:
         calls: The number of exchanges.
-        nbytes: The bytes that were sent and received.
-        waited: The seconds for which the host was blocked.
-        idle: The part of ``waited`` before the peers arrived, as opposed to the transfer.
-        elapsed: The seconds for which the rank was measured.
-        peer: The global rank for whose arrival this rank has waited longest, if for any.
+        nbytes: The number of bytes sent and received.
+        waited: Time the host spent blocked, in seconds.
+        idle: The portion of ``waited`` spent waiting for peers to arrive rather than transferring
+            data.
+        elapsed: The total time measured, in seconds.
+        peer: The global rank that this rank spent the most time waiting for, if any.
     """
 
     calls: int
@@ -47,24 +49,24 @@ class Usage(NamedTuple):
 
     @property
     def wait_share(self) -> float:
-        """The share of the measured time for which the host was blocked."""
+        """The fraction of the measured time that the host spent blocked."""
         if self.elapsed <= 0:
             return 0.0
         return self.waited / self.elapsed
 
 
-# For each global rank, its usage of each operation.
+# Global rank -> operation -> usage.
 UsageByRank = Mapping[int, Mapping[str, Usage]]
-# For a rank's wait in an operation, the rank that ultimately caused it.
+# Maps (rank, operation) to the rank that ultimately caused that wait.
 _ChainEnds = dict[tuple[int, str], int | None]
 
 
 class Meter:
-    """Adds up the time, and the traffic of some Exchange objects, except while it is paused.
+    """Accumulates elapsed time and the traffic of a set of Exchange objects, except while paused.
 
-    The traffic of a period is an Exchange's counters at its end minus those at its start, so an
-    exchange costs nothing here. If a counter is 10 at :meth:`resume`, the total becomes -10. If it
-    is 25 at :meth:`pause`, the total becomes 15.
+    To avoid adding any cost per exchange, we measure traffic by subtracting an Exchange's counters
+    at the start of a period from their values at the end. For example, if a counter is 10 at
+    :meth:`resume`, the total becomes -10. If it's 25 at :meth:`pause`, the total becomes 15.
     """
 
     def __init__(self) -> None:
@@ -74,7 +76,7 @@ class Meter:
         self._running_since: float | None = time.monotonic()
 
     def add(self, exchange: Exchange) -> None:
-        """Count the traffic of ``exchange`` from now on, without keeping it alive."""
+        """Start counting ``exchange``'s traffic, without keeping it alive."""
         reference = weakref.ref(exchange)
         if reference in self._sources:
             return
@@ -83,7 +85,7 @@ class Meter:
             _merge(self._totals, exchange._endpoint.statistics, sign=-1)
 
     def drop_freed(self) -> None:
-        """Keep only the totals of the Exchange objects that no longer exist."""
+        """Stop tracking Exchange objects that have been freed, but keep their totals."""
         for reference in list(self._sources):
             if reference() is None:
                 source = self._sources.pop(reference)
@@ -91,7 +93,7 @@ class Meter:
                     _merge(self._totals, source)
 
     def pause(self) -> None:
-        """Stop counting, unless the meter is paused already."""
+        """Stop counting. Does nothing if the meter is already paused."""
         if self._running_since is None:
             return
         self._totals = self._read_totals()
@@ -99,7 +101,7 @@ class Meter:
         self._running_since = None
 
     def resume(self) -> None:
-        """Continue counting, unless the meter is running already."""
+        """Resume counting. Does nothing if the meter is already running."""
         if self._running_since is not None:
             return
         for source in self._sources.values():
@@ -107,13 +109,13 @@ class Meter:
         self._running_since = time.monotonic()
 
     def seconds(self) -> float:
-        """Return for how long the meter has run."""
+        """Return how long the meter has been running, excluding pauses."""
         if self._running_since is None:
             return self._seconds
         return self._seconds + time.monotonic() - self._running_since
 
     def usage(self) -> dict[str, Usage]:
-        """Return the usage of each operation that was called while the meter ran."""
+        """Return the usage for each operation that was called while the meter was running."""
         seconds = self.seconds()
         usages = {}
         for operation, statistics in self._read_totals().items():
@@ -142,7 +144,7 @@ def _summarize(statistics: Statistics, seconds: float) -> Usage:
     return Usage(
         calls=statistics.exchanges,
         nbytes=statistics.bytes_sent + statistics.bytes_received,
-        waited=max(statistics.waited, 0.0),  # Rounding may have left a tiny negative difference.
+        waited=max(statistics.waited, 0.0),  # Rounding errors can make this slightly negative.
         idle=sum(by_peer.values()),
         elapsed=seconds,
         peer=max(by_peer, key=by_peer.__getitem__, default=None),
@@ -153,17 +155,17 @@ def _summarize(statistics: Statistics, seconds: float) -> Usage:
 
 
 def find_straggler(ranks: UsageByRank, operation: str) -> int | None:
-    """Return the rank that has caused most of the waiting in ``operation``, if one stands out.
+    """Return the rank that caused the most waiting in ``operation``, if one clearly stands out.
 
-    The peer that a rank waits for may only be late because it had to wait itself. In this ring,
-    rank 2 is slow, but ranks 0 and 4 never exchange with it::
+    The peer that a rank is waiting for may only be late because it was waiting for someone else. In
+    this ring, rank 2 is slow, but ranks 0 and 4 never exchange with it::
 
         0 --waits for--> 1 --waits for--> 2 <--waits for-- 3 <--waits for-- 4
 
-    Each rank's waiting is therefore charged to the rank at the end of such a chain.
+    So we follow each chain of waits, and attribute the wait time to the rank at the end.
 
     Args:
-        ranks: For each global rank, its usage of each operation.
+        ranks: Each global rank's usage for each operation.
         operation: The name of the operation.
     """
     caused: defaultdict[int, float] = defaultdict(float)
@@ -191,8 +193,8 @@ def find_straggler(ranks: UsageByRank, operation: str) -> int | None:
 def _follow_waits(ranks: UsageByRank, rank: int, operation: str, ends: _ChainEnds) -> int | None:
     """Return the rank at the end of the chain of waits that starts with ``rank``.
 
-    There is none if the chain is a cycle, as it is among ranks that take turns at being late, or if
-    it leads to a rank whose counters are unknown.
+    The result is ``None`` if the chain is a cycle, which happens when ranks take turns being late,
+    or if it leads to a rank that we don't have statistics for.
 
     In a ring, a chain can run through all ranks. We record its end in ``ends`` for every wait along
     the way, so that no wait is followed twice.
@@ -216,14 +218,15 @@ def _follow_waits(ranks: UsageByRank, rank: int, operation: str, ends: _ChainEnd
 
 
 def _find_delay(ranks: UsageByRank, rank: int, peer: int, operation: str) -> str | None:
-    """Return the operation in which ``peer`` was held up, if that is why ``rank`` waited for it."""
+    """Return the operation that delayed ``peer``, if that delay is why ``rank`` waited for it."""
     rank_usages = ranks[rank]
     delays = {}
     for name, usage in ranks[peer].items():
         if name == operation:
             delays[name] = usage.idle
         elif usage.peer != rank:
-            # Another operation makes the peer late only if it waits there for longer than the rank.
+            # A different operation only makes the peer late to the extent that the peer waits
+            # longer in it than this rank does.
             rank_idle = 0.0
             if name in rank_usages:
                 rank_idle = rank_usages[name].idle
@@ -231,18 +234,19 @@ def _find_delay(ranks: UsageByRank, rank: int, peer: int, operation: str) -> str
     total_delay = sum(delays.values())
     waited_for_peer = rank_usages[operation].idle
     if total_delay < waited_for_peer / 2:
-        return None  # For the most part, the peer was slow by itself.
+        return None  # The delay was mostly the peer's own slowness.
     return max(delays, key=delays.__getitem__, default=None)
 
 
-# ---- the table -----------------------------------------------------------------------------------
+# ---- formatting the table ------------------------------------------------------------------------
 
 
 def report(meter: Meter, world: Exchange | None) -> str:
-    """Return the table for the ranks of ``world`` or, without communicating, for this rank."""
+    """Return the table for all ranks in ``world``, or just for this rank if it's ``None``."""
     local = meter.usage()
     if world is None:
-        # One rank cannot tell whether its peers were slow or were held up, so no peer is named.
+        # Don't blame any peer, since a single rank can't tell whether its peers were slow or were
+        # themselves waiting.
         unattributed = {operation: usage._replace(peer=None) for operation, usage in local.items()}
         return format_table({0: unattributed}, title="Exchanges of this rank")
     rows = {operation: list(usage) for operation, usage in local.items()}
