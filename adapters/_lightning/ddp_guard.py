@@ -71,7 +71,7 @@ class DDPGuard:
             f"backward {at_rank(self._where)}: the count of idle ranks in the store"
         )
         self._has_reduced_nothing = False  # No rank had a gradient in the last reduction.
-        self._splits_backward = False  # A second pass has delivered gradients after one of those.
+        self._splits_backward = False  # Gradients arrived in a pass after an empty reduction.
         self._must_complete = False  # DDP expects a gradient for each parameter in this step.
         self._reductions = 0
         self._previous_key: str | None = None

@@ -77,6 +77,9 @@ def even_steps(
     so it's never read to the end. In that case, you get a warning for a stateful loader other than
     torchdata's, but not for a stateful dataset.
 
+    The extra batches are only drained if the loop runs to the end. A Lightning Trainer stops after
+    ``len()`` batches without exhausting the iterator, with or without ``even_steps``.
+
     If you break out of the loop, do so on all ranks at the same step. If only one rank breaks out,
     the job will fail by the time its peers reach their next step. To stop every rank on a condition
     that only one of them can see, end that rank's iterator instead::

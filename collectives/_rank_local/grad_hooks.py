@@ -268,7 +268,7 @@ class GradHooks:
         handle = following[0].register_prehook(queue)
 
     def _finish_all_that_are_due(self) -> None:
-        """Finish the models in a fixed order, since gradients may reach them in any order."""
+        """Finish the models in a fixed order, since gradient order can differ across ranks."""
         for reference in self._hooks_with_replicas:
             hooks = reference()
             if hooks is not None and hooks._step.is_due:

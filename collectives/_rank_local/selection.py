@@ -142,7 +142,7 @@ class Selection:
     # ---- checks ----------------------------------------------------------------------------------
 
     def check_ranks(self, exchange: Exchange) -> None:
-        """Check that all ranks use the same options, and that each name exists on some rank."""
+        """Check that ranks agree on ``axis`` and ``samples``, and that some rank has each name."""
         self._check_spans_job(exchange)
         local_report = [self._names_with_tensors(), repr((self.axis, self.samples))]
         kind = tuple[list[str], str]

@@ -223,7 +223,7 @@ class RankLocalState:
         warn_if_drifted(self.selection, self.control_exchange)
 
     def check_is_full_model(self, operation: str, *, is_own_exchange: bool) -> None:
-        """Raise an error if a module that contains just one shard uses its Exchange on its own.
+        """Raise an error if a module with just one shard calls its Exchange on a single rank.
 
         This runs before single-rank operations. Another model might share the Exchange, e.g. one
         that loaded the full checkpoint, so we look at which modules are running to find the caller.
@@ -374,7 +374,7 @@ def _check_while_compiling(key: str) -> None:
 
 
 def _after_forward(module: nn.Module, *_: object) -> None:
-    """Warn if a shard ran on its own. It's not an error, as it may only use shared layers."""
+    """Warn if a shard ran alone. It's not an error, as it might have used only shared layers."""
     if torch.compiler.is_dynamo_compiling():  # Otherwise, each instance would need its own graph.
         return
     local_state: RankLocalState = getattr(module, _ATTRIBUTE)

@@ -53,7 +53,7 @@ class WeightsState:
         exchange: The Exchange used for communication between steps.
         shard_id: The shard that the weights belong to, once we know.
         shard_shapes: The rank-local tensors' shapes when they were last known to be a shard.
-        is_new: Whether the weights have never been used in a run or loaded from a checkpoint.
+        is_new: Whether the weights have never been used in a run or resumed from an earlier one.
         model_id: Identifies the module. Copies have the same ID, even in other processes.
         all_shards: Every shard's entries, after a ``ddp_spawn`` run.
         is_returning: Whether this rank is about to return ``all_shards`` to the main process.
