@@ -1,16 +1,16 @@
-"""Provides helpers that every layer may import.
+"""Provides helpers that any layer of the library can import.
 
-``autograd_graph``   walks an autograd graph, and keeps deep graphs safe to free
+``autograd_graph``   walks autograd graphs and prevents stack overflows when they're freed
 ``call_site``        locates the user code that called the library
 ``capture``          supports code that runs during CUDA graph capture
 ``compiler``         controls how ``torch.compile`` treats a function
 ``duck_typing``      recognizes objects without importing their classes
-``memory``           inspects tensor memory, and caches large CPU buffers
+``memory``           inspects tensor memory and caches large CPU buffers
 ``name_clash``       detects a project that shadows the ``adapters`` package
 ``overrides``        replaces a method on a single object
 ``precision``        accumulates fp16 and bf16 values in float32
 ``reporting``        formats error messages and tables
-``torch_internals``  wraps the private PyTorch APIs that the core uses
+``torch_internals``  wraps the private PyTorch APIs that the core library uses
 ``tracebacks``       removes this library's frames from tracebacks
-``values``           normalizes the arguments that ranks compare
+``values``           normalizes arguments so that they can be compared across ranks
 """

@@ -1,15 +1,16 @@
 """Walks an autograd graph from its outputs toward its leaves.
 
-Reading ``grad_fn`` or ``next_functions`` creates a Python object for a node. In torch 2.13 and
-2.14, the node keeps that object, and is then freed by recursion instead of by torch's loop::
+Reading ``grad_fn`` or ``next_functions`` creates a Python object for the autograd node. In torch
+2.13 and 2.14, the node keeps that object alive, and PyTorch then frees the graph recursively
+instead of in a loop. A deep graph will overflow the stack::
 
     for _ in range(100_000):
         x = x + 1
         x.grad_fn
-    del x  # A segmentation fault. On a stack of 1 MiB, 10,000 nodes are enough.
+    del x  # Segfaults. With a 1 MiB stack, it only takes 10,000 nodes.
 
-Code that may see more than ``MAX_UNPROTECTED_NODES`` nodes of a graph, even over many calls, must
-therefore call :func:`protect`.
+To avoid this, call :func:`protect` from any code that might visit more than
+``MAX_UNPROTECTED_NODES`` nodes in a graph, even if the visits are spread over many calls.
 """
 
 from __future__ import annotations
@@ -25,11 +26,11 @@ _EDGES = "collectives.edges"
 
 
 def protect(roots: Iterable[Any]) -> None:
-    """Let ``roots`` and all nodes that they depend on be freed without a stack overflow.
+    """Make it safe to free ``roots`` and the nodes they depend on without overflowing the stack.
 
-    Each node stores the tuple of its edges, which then holds the last references to the parents.
-    Unlike torch, Python limits the depth of the recursion when it frees nested tuples. Repeated
-    calls visit each node only once.
+    We store each node's tuple of edges on the node, so these tuples end up owning the last
+    references to the parent nodes. That helps because Python, unlike PyTorch, limits its recursion
+    depth when freeing nested tuples. Each node is visited only once, even across multiple calls.
     """
     stack = list(roots)
     while stack:
@@ -45,13 +46,14 @@ def walk(
     edges_of: Callable[[Any], Any] = attrgetter("next_functions"),
     ends: Iterable[Any] = (),
 ) -> Iterator[Any]:
-    """Yield the nodes ``roots`` and all nodes that they depend on, once each.
+    """Yield each node in ``roots``, and each node they depend on, exactly once.
 
-    ``edges_of`` returns the entries of a node's ``next_functions`` that the walk follows. The walk
-    does not enter the nodes ``ends``. A long walk protects the graph, even if it is abandoned.
+    ``edges_of`` takes a node and returns the ``next_functions`` entries to follow. Nodes in
+    ``ends`` are neither yielded nor followed. A long walk calls :func:`protect` on the graph, even
+    if the caller stops iterating early.
     """
     stack = list(roots)
-    visited = {None, *ends}  # An input that needs no gradient has no node.
+    visited = {None, *ends}  # Inputs that don't require grad have None as their node.
     while stack:
         if roots and len(visited) + len(stack) > MAX_UNPROTECTED_NODES:
             protect(roots)

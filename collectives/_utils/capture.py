@@ -1,7 +1,7 @@
 """Supports code that may run while a CUDA graph is being captured.
 
-A capture runs the Python code once, and only records the work of the device. A replay repeats that
-work, and nothing that the host has done.
+During capture, the Python code runs once and the device work is only recorded. Replaying the graph
+repeats the device work, but none of the host-side code.
 """
 
 from __future__ import annotations
@@ -15,13 +15,14 @@ if TYPE_CHECKING:
 
 
 def is_capturing() -> bool:
-    """Return whether the work of the current stream is being recorded in a CUDA graph."""
+    """Return whether the current stream is being captured in a CUDA graph."""
     return torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing()
 
 
 def upload(table: Tensor, device: torch.device) -> Tensor:
-    """Copy a table from the CPU to a device, without a host sync. Replays copy the same values."""
+    """Copy a CPU tensor to a device without a host sync. Graph replays copy the same values."""
     if device.type == "cuda":
-        # torch keeps pinned memory alive until the copy is done, or while a graph may replay it.
+        # PyTorch keeps pinned memory alive until the copy finishes, and for as long as a CUDA graph
+        # might replay it.
         table = table.pin_memory()
     return table.to(device, non_blocking=True)

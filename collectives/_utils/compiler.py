@@ -1,6 +1,6 @@
 """Provides decorators that control how ``torch.compile`` treats a function.
 
-Importing Dynamo takes as long as importing torch, so none of these decorators imports Dynamo.
+None of them import Dynamo, because that takes as long as importing torch itself.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ F = TypeVar("F", bound=Callable[..., object])
 
 
 def disable_compile(function: F) -> F:
-    """Run a function and all that it calls eagerly, like ``torch.compiler.disable``."""
+    """Run a function and everything it calls eagerly, like ``torch.compiler.disable``."""
     return hide_from_dynamo(function, reason=None)
 
 
 def runs_on_host(function: F) -> F:
-    """Like :func:`disable_compile`, but tell a user of ``fullgraph=True`` how to avoid the call."""
+    """Like :func:`disable_compile`, but tell ``fullgraph=True`` users how to avoid the call."""
     reason = (
         "Shapes cannot be discovered in compiled code, and Python values cannot be sent. Pass"
         " shapes='same', or sizes= to all_gather or gather, and send only tensors."
@@ -32,7 +32,7 @@ def runs_on_host(function: F) -> F:
     return hide_from_dynamo(function, reason)
 
 
-# Returns whether torch.jit.trace is recording, as in the older exporter for ONNX.
+# Returns whether torch.jit.trace is recording, e.g. in the legacy ONNX exporter.
 is_jit_tracing: Callable[[], bool] = torch.jit.is_tracing  # type: ignore[attr-defined]
 
 
@@ -42,27 +42,31 @@ def is_tracing() -> bool:
 
 
 def specialize(value: T) -> T:
-    """Make Dynamo treat a Python number as a constant, and recompile when it changes.
+    """Make Dynamo treat a Python number as a constant and recompile when it changes.
 
-    Dynamo makes numbers symbolic if they differ between calls, or with ``dynamic=True``, but the
-    peers and options of an exchange must be known at compile time. Other values pass through.
+    Dynamo makes a number symbolic if it changes between calls or if ``dynamic=True``, but an
+    exchange's peers and options must be known at compile time. Values other than numbers are
+    returned unchanged.
     """
     if torch.compiler.is_dynamo_compiling() and isinstance(value, (int, float)):
-        from torch.fx.experimental.symbolic_shapes import guard_scalar  # It imports SymPy.
+        # Deferred because it imports SymPy.
+        from torch.fx.experimental.symbolic_shapes import guard_scalar
 
         return cast("T", guard_scalar(value))
     return value
 
 
 def expect_true(condition: bool) -> bool:  # noqa: FBT001
-    """Return whether a requirement on sizes is met.
+    """Return whether a condition on tensor sizes is true, deferring the check if necessary.
 
-    Dynamo cannot branch on a size that is read from a tensor, as by ``counts.tolist()``. Such a
-    requirement counts as met, and the graph raises if it is not.
+    Dynamo can't branch on a size that comes from tensor data, e.g. from ``counts.tolist()``. In
+    that case we return ``True``, and the compiled graph raises an error at run time if the
+    condition turns out to be false.
     """
     if not torch.compiler.is_dynamo_compiling():
         return condition
-    from torch.fx.experimental.symbolic_shapes import guard_or_true  # It imports SymPy.
+    # Deferred because it imports SymPy.
+    from torch.fx.experimental.symbolic_shapes import guard_or_true
 
     if not guard_or_true(condition):
         return False
@@ -73,8 +77,9 @@ def expect_true(condition: bool) -> bool:  # noqa: FBT001
 def cached_unless_compiling(function: Callable[P, T]) -> Callable[P, T]:
     """Memoize a pure function in eager mode.
 
-    Dynamo cannot trace through a cache, so compiled code calls the function once per graph.
-    Tensors are hashed by identity and can change, so calls with a tensor are not cached either.
+    Dynamo can't trace through a cache, so compiled code calls the function once per graph. Calls
+    with a tensor argument also bypass the cache, because tensors are mutable and hashed by
+    identity.
     """
     cached = lru_cache(maxsize=4096, typed=True)(function)
 
@@ -85,7 +90,7 @@ def cached_unless_compiling(function: Callable[P, T]) -> Callable[P, T]:
         try:
             return cached(*args, **kwargs)  # type: ignore[arg-type]
         except TypeError:
-            pass  # The function itself must accept or refuse an unhashable argument.
+            pass  # An argument may be unhashable. Let the function itself accept or reject it.
         return function(*args, **kwargs)
 
     return wrapper

@@ -1,4 +1,4 @@
-"""Recognizes the objects of libraries and layers that a module must not import."""
+"""Recognizes objects from libraries or layers that the calling module isn't allowed to import."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ _MISSING = object()
 
 
 def is_instance(candidate: object, *class_names: str) -> bool:
-    """Return whether an object is of a class with one of these names, or of a subclass of one."""
+    """Return whether an object's class, or any of its base classes, has one of the given names."""
     return any(base.__name__ in class_names for base in type(candidate).__mro__)
 
 

@@ -1,4 +1,4 @@
-"""Finds out whether a project hides the top-level package ``adapters``."""
+"""Detects whether the user's project shadows our top-level ``adapters`` package."""
 
 from __future__ import annotations
 
@@ -9,11 +9,12 @@ ADAPTERS = Path(__file__).parents[2] / "adapters"
 
 
 def find_name_clash() -> str | None:
-    """Return the file that hides this library's ``adapters``, or a part of it. Nothing is run."""
+    """Return the file that shadows ``adapters`` or one of its modules, without importing it."""
     spec = find_spec("adapters")
     if spec is None:
         return None
-    # Directories without an __init__.py are merged, and the first one that has a module wins.
+    # Python merges directories that have no __init__.py into one namespace package, and imports
+    # each module from the first directory that contains it.
     for directory in map(Path, spec.submodule_search_locations or []):
         if directory.resolve() == ADAPTERS.resolve():
             return None

@@ -1,7 +1,8 @@
-"""Replaces a method of one object that another library has created, such as a strategy.
+"""Overrides a method on a single object created by another library, such as a strategy.
 
-Unlike a closure, an override follows its object through ``copy.deepcopy`` and ``pickle``. It
-refers to that object weakly, so that the object is freed without a garbage collection.
+Unlike a closure, an override is rebound to the new object by ``copy.deepcopy`` and ``pickle``. It
+only keeps a weak reference to its object, so the object can be freed without waiting for the
+garbage collector.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ class _InterceptedMethod:
         self.target = weakref.ref(target)
         self.name = name
         self.function = function
-        self.previous = previous  # What the object itself, and not its class, had under this name.
+        self.previous = previous  # The instance attribute that we replaced, if there was one.
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         target = self.target()
@@ -44,12 +45,12 @@ class _InterceptedMethod:
 def override(target: object, name: str, function: Callable[..., Any]) -> None:
     """Make ``target.name(*args)`` call ``function(target, original_method, *args)``.
 
-    Other objects of the same class are not affected. The override follows its object through
-    ``copy.deepcopy`` and ``pickle``. It replaces an earlier override of the same method.
+    Other instances of the class aren't affected. The override is preserved by ``copy.deepcopy`` and
+    ``pickle``, and it replaces any earlier override of the same method.
 
     Args:
-        target: The object.
-        name: The name of one of its methods.
+        target: The object to modify.
+        name: The name of the method to override.
         function: The replacement. It must be importable if ``target`` will be pickled.
 
     Example:
@@ -66,7 +67,7 @@ def override(target: object, name: str, function: Callable[..., Any]) -> None:
 
 
 def restore(target: object, name: str) -> None:
-    """Undo :func:`override`, if it has been applied."""
+    """Undo :func:`override`. Does nothing if the method isn't overridden."""
     attributes = vars(target)
     current = attributes.get(name)
     if not isinstance(current, _InterceptedMethod):

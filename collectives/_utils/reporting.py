@@ -1,4 +1,4 @@
-"""Formats tables, and error messages that include the operation, the rank and a hint."""
+"""Formats tables and error messages. Errors include the operation, the rank and a hint."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ MAX_WARNING_RANKS = 4  # At most this many ranks log a problem that affects the 
 
 
 class Ranked(Protocol):
-    """Anything that knows the rank of this process, such as an Exchange or a Context."""
+    """Any object with this process's rank and the group size, such as an Exchange or a Context."""
 
     @property
     def rank(self) -> int:
@@ -27,7 +27,7 @@ class Ranked(Protocol):
 
 
 class RankAndSize(NamedTuple):
-    """Stands for an Exchange in :func:`rank_error`, for callers that have only the two numbers."""
+    """A stand-in for an Exchange in :func:`rank_error`, for callers with only a rank and size."""
 
     rank: int
     size: int
@@ -41,8 +41,9 @@ def at_rank(where: Ranked) -> str:
 def should_warn(rank: int, size: int) -> bool:
     """Return whether ``rank`` is one of the few that log a problem seen by all ranks.
 
-    These are the first and last ranks, e.g. 0, 1, 62 and 63 out of 64. That way, someone is left
-    to log it even if the cause is an entire node, or the first rank on every node.
+    We pick the first and last ranks, e.g. 0, 1, 62 and 63 out of 64. That way, some rank is still
+    there to log the problem even if it was caused by an entire node or by the first rank on every
+    node.
     """
     return min(rank, size - 1 - rank) < MAX_WARNING_RANKS / 2
 
@@ -66,7 +67,7 @@ def rank_error(
 
 
 def abbreviate(names: Sequence[str]) -> str:
-    """Return the first few names, for an error message."""
+    """Format a list of names for an error message, showing only the first few."""
     shown = ", ".join(names[:4])
     if len(names) > 4:
         return f"{shown} and {len(names) - 4} more"
@@ -74,16 +75,16 @@ def abbreviate(names: Sequence[str]) -> str:
 
 
 def describe_argument(value: object) -> str:
-    """Return the shape, dtype and device of a tensor, or the type of any other value."""
+    """Describe a tensor by its shape, dtype and device, and any other value by its type."""
     if isinstance(value, Tensor):
         return f"{tuple(value.shape)} {value.dtype} on {value.device}"
     return type(value).__name__
 
 
 def align(rows: Sequence[Sequence[str]], *, sides: str, gap: str) -> list[str]:
-    """Return the lines of a table whose columns are as wide as their longest cells.
+    """Format a table as a list of lines, padding each column to the width of its longest cell.
 
-    ``sides`` has a ``<`` for each column that is flush left, and a ``>`` for each other column.
+    ``sides`` has one character per column: ``<`` to align it left or ``>`` to align it right.
     """
     columns = zip(*rows, strict=True)
     widths = [max(map(len, column)) for column in columns]

@@ -1,4 +1,4 @@
-"""Normalizes the arguments that ranks compare with each other."""
+"""Normalizes arguments so that they can be compared across ranks."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from .compiler import specialize
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
-Arguments = tuple[tuple[str, str], ...]  # The name of each option, and its value as text.
+Arguments = tuple[tuple[str, str], ...]  # (option name, formatted value) pairs.
 
 
 def format_arguments(**arguments: object) -> Arguments:
-    """Format the options that all ranks must agree on, for the ``arguments`` of a plan.
+    """Format the options that must match across ranks, for use as a plan's ``arguments``.
 
     Example:
         >>> format_arguments(dim=np.int64(0), op="sum")
@@ -39,15 +39,16 @@ def format_call(function: str, arguments: Arguments) -> str:
 
 
 def format_dtypes(dtypes: Iterable[torch.dtype]) -> str:
-    """Return the distinct dtypes, as in ``torch.float16/torch.int64``."""
+    """Format the distinct dtypes as a string, e.g. ``torch.float16/torch.int64``."""
     return "/".join(sorted({str(dtype) for dtype in dtypes}))
 
 
 def to_builtin(value: object) -> object:
-    """Convert a scalar, or a tuple of scalars, to the equal value of a built-in type.
+    """Convert a scalar, or a tuple of scalars, to the equivalent built-in Python value.
 
-    Ranks compare their arguments as text, and equal values such as ``0``, ``np.int64(0)`` and
-    ``torch.tensor(0)`` differ in their ``repr``. Values of other types are returned unchanged.
+    Ranks compare their arguments as text, but equal values like ``0``, ``np.int64(0)`` and
+    ``torch.tensor(0)`` each have a different ``repr``. Values of other types are returned
+    unchanged.
     """
     if type(value) in (int, float, bool, str):
         return specialize(value)
@@ -63,19 +64,19 @@ def to_builtin(value: object) -> object:
 
 
 def checksum(tensors: Sequence[Tensor]) -> int:
-    """Return the CRC-32 of the shapes, dtypes and values of some tensors."""
+    """Return a CRC-32 of the tensors' shapes, dtypes and values."""
     description = repr([(x.shape, x.dtype) for x in tensors])
     result = zlib.crc32(description.encode())
     for tensor in tensors:
         flat = tensor.detach().cpu().flatten()
-        # Unlike contiguous(), this also normalizes the stride of a single element.
+        # Unlike contiguous(), clone() also normalizes the stride of a single-element tensor.
         dense = flat.clone(memory_format=torch.contiguous_format)
         result = zlib.crc32(dense.view(torch.uint8).numpy().data, result)
     return result
 
 
 def leaves(value: object) -> Iterator[object]:
-    """Flatten containers. Unlike a pytree, this also enters any mapping and any dataclass."""
+    """Flatten nested containers. Unlike pytrees, this supports any mapping or dataclass."""
     if isinstance(value, Mapping):
         yield from leaves(list(value.values()))
     elif isinstance(value, list | tuple):
@@ -89,7 +90,7 @@ def leaves(value: object) -> Iterator[object]:
 
 
 def random_like(tensors: Sequence[Tensor], seed: int) -> list[Tensor]:
-    """Return normal noise for each tensor. It is drawn on the CPU, so all devices get the same."""
+    """Return Gaussian noise like each tensor, sampled on the CPU so it's the same on any device."""
     generator = torch.Generator().manual_seed(seed)
     results = []
     for tensor in tensors:

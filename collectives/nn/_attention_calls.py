@@ -1,11 +1,13 @@
-"""Turns the tiles of ring attention into kernel calls.
+"""Turns ring attention's tiles into kernel calls.
 
-In general, each tile is one call. Short documents and narrow windows give many small tiles, whose
-launches would take longer than their computation. Where there is a variable-length kernel, such
-tiles are *packed*: their rows are laid end to end, and one call treats each tile as a sequence.
+Normally, each tile gets its own call. But short documents and narrow windows produce many small
+tiles, and launching their kernels would take longer than the computation itself. If a
+variable-length kernel is available, we *pack* these tiles: their tokens are concatenated, and a
+single call treats each tile as a separate sequence.
 
-For example, causal documents of 3, 2 and 4 tokens in one shard are three lower triangles. Packed,
-they are one causal call on the tokens 0 to 8, whose sequences have the bounds ``[0, 3, 5, 9]``.
+For example, with a causal mask, a shard containing documents of 3, 2 and 4 tokens has three lower
+triangles. Packing turns them into one causal call on tokens 0 to 8, with sequence boundaries
+``[0, 3, 5, 9]``.
 """
 
 from __future__ import annotations
@@ -26,10 +28,11 @@ from ._attention_tiles import MaskPattern, Tile, TileMask, plan_tiles
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-# All layers of a step share a few plans, one for each kind of mask.
+# A small cache is enough, since all layers in a step share a few plans, one per kind of mask.
 _CACHED_PLANS = 16
-# The backward kernel pads its workspace by 128 rows per sequence. A call may therefore have one
-# sequence for every 64 tokens of the shard, within these bounds. CUDA sets the upper one.
+# The backward kernel pads its workspace by 128 rows per sequence, so we limit each call to one
+# sequence per 64 tokens in the shard. That limit is clamped to the range below, whose maximum is
+# imposed by CUDA.
 _TOKENS_PER_SEQUENCE = 64
 _MIN_SEQUENCE_LIMIT = 128
 _MAX_SEQUENCE_LIMIT = 65535
@@ -38,35 +41,35 @@ _MAX_SEQUENCE_LIMIT = 65535
 class TokenRows(NamedTuple):
     """Selects tokens from tensors of shape ``(batch_size, heads, seq_len, ...)``.
 
-    The fields are either slices, or the sample and the index of each token. In the second case,
-    the selected tokens form a batch of one.
+    The fields are either both slices, or both tensors that give each token's sample and index. With
+    tensors, the selected tokens are returned as a batch of size one.
     """
 
     samples: slice | Tensor
     tokens: slice | Tensor
 
     def read(self, x: Tensor) -> Tensor:
-        """Return the rows of ``x``, as a view if possible."""
+        """Return the selected tokens from ``x``, as a view if possible."""
         rows = x[self.samples, :, self.tokens]
         if isinstance(self.tokens, slice):
             return rows
         return rows.transpose(0, 1).unsqueeze(0)
 
     def write_back(self, x: Tensor, rows: Tensor) -> None:
-        """Update ``x`` after a result of :meth:`read` has been modified in place."""
+        """Copy ``rows``, a modified result of :meth:`read`, back into ``x`` unless it's a view."""
         if not isinstance(self.tokens, slice):
             tokens_first = rows[0].transpose(0, 1)
             x[self.samples, :, self.tokens] = tokens_first
 
     def add(self, x: Tensor, summand: Tensor) -> None:
-        """Add to the rows of ``x``."""
+        """Add ``summand`` to the selected tokens in ``x``, in place."""
         rows = self.read(x)
         rows.add_(summand)
         self.write_back(x, rows)
 
 
 class KernelCall(NamedTuple):
-    """One tile, or several packed ones. No query and no key occurs in it twice."""
+    """A call that computes one tile or multiple packed tiles. No query or key appears twice."""
 
     queries: TokenRows
     keys: TokenRows
@@ -78,13 +81,14 @@ class KernelCall(NamedTuple):
 def plan_calls(
     pattern: MaskPattern, batch_size: int, pack_stream: torch.cuda.Stream | None
 ) -> list[list[KernelCall]]:
-    """Return the calls for the keys at each position on the ring.
+    """Return the kernel calls for each block of keys, indexed by position on the ring.
 
     Args:
-        pattern: The mask.
+        pattern: The attention mask.
         batch_size: The number of samples.
-        pack_stream: The stream on which packed calls will run, or None if tiles must not be packed.
-            Their indices are copied to the device on this stream, so no other may use them.
+        pack_stream: The stream that packed calls will run on, or None to disable packing. The
+            calls' indices are copied to the device on this stream, so it isn't safe to use them on
+            any other.
     """
     plan = []
     if pack_stream is None:
@@ -98,7 +102,8 @@ def plan_calls(
     max_sequences = token_count // _TOKENS_PER_SEQUENCE
     max_sequences = max(max_sequences, _MIN_SEQUENCE_LIMIT)
     max_sequences = min(max_sequences, _MAX_SEQUENCE_LIMIT)
-    # A selective checkpoint would expect these copies again, when the plan is already cached.
+    # Hide these copies from selective checkpointing. It would expect to see them again during
+    # recomputation, but by then the plan is cached.
     with disable_dispatch_modes():
         for tiles in plan_tiles(pattern):
             packs = _find_packs(tiles, batch_size, max_sequences)
@@ -114,11 +119,11 @@ def _single_call(tile: Tile) -> KernelCall:
 
 
 def _find_packs(tiles: Sequence[Tile], batch_size: int, max_sequences: int) -> list[list[Tile]]:
-    """Group the tiles into packs, each of which becomes one call of at most ``max_sequences``."""
+    """Group the tiles into packs, each forming one call of at most ``max_sequences`` sequences."""
     all_samples = range(batch_size)
     packs = []
     for chain in _find_chains(tiles):
-        # A tile is one sequence for each of its samples.
+        # Each tile counts as one sequence per sample.
         samples = all_samples[chain[0].batch]
         max_tiles = max(max_sequences // len(samples), 1)
         for start in range(0, len(chain), max_tiles):
@@ -128,7 +133,7 @@ def _find_packs(tiles: Sequence[Tile], batch_size: int, max_sequences: int) -> l
 
 
 def _find_chains(tiles: Sequence[Tile]) -> list[list[Tile]]:
-    """Append each tile to the first list whose last tile it can follow, or start a new list."""
+    """Group the tiles into chains, adding each to the first chain it can extend or to a new one."""
     chains: list[list[Tile]] = []
     for tile in tiles:
         for chain in chains:
@@ -141,7 +146,7 @@ def _find_chains(tiles: Sequence[Tile]) -> list[list[Tile]]:
 
 
 def _can_follow(last: Tile, tile: Tile) -> bool:
-    """Return whether a tile has the mask of another, and only later queries and keys."""
+    """Return whether ``tile`` has the same mask as ``last`` and its queries and keys come later."""
     if last.mask != tile.mask:
         return False
     if last.batch != tile.batch:  # The tiles are ordered by sample.
@@ -152,20 +157,20 @@ def _can_follow(last: Tile, tile: Tile) -> bool:
 
 
 class _Span(NamedTuple):
-    """The queries or the keys of one tile in one sample."""
+    """A tile's queries or keys within a single sample."""
 
     sample: int
     tokens: range
 
 
 def _packed_call(tiles: Sequence[Tile], batch_size: int, device: torch.device) -> KernelCall:
-    """Return the call in which each sample of each tile is one sequence."""
+    """Return a single call that treats each sample in each tile as a separate sequence."""
     if len(tiles) == 1:
         return _single_call(tiles[0])
 
     mask = tiles[0].mask
     is_reversed = mask == "upper"
-    if is_reversed:  # Reversing both queries and keys turns this triangle into a lower one.
+    if is_reversed:  # Reversing the queries and keys turns an upper triangle into a lower one.
         mask = "lower"
     all_samples = range(batch_size)
     queries = []
@@ -191,7 +196,7 @@ def _packed_call(tiles: Sequence[Tile], batch_size: int, device: torch.device) -
 
 
 def _rows_of(spans: Sequence[_Span], device: torch.device) -> TokenRows:
-    """Select the tokens of several spans. Consecutive documents of one sample need no copy."""
+    """Select the tokens in ``spans``. Consecutive documents in one sample don't need a copy."""
     first = spans[0]
     last = spans[-1]
     are_adjacent = all(
@@ -209,7 +214,7 @@ def _rows_of(spans: Sequence[_Span], device: torch.device) -> TokenRows:
     for sample, tokens in spans:
         samples.append(np.full(len(tokens), sample))
         indices.append(np.arange(tokens.start, tokens.stop, tokens.step))
-    # Both rows are uploaded in one copy.
+    # Stack the two index arrays so that we can upload them in a single copy.
     table = np.stack([np.concatenate(samples), np.concatenate(indices)])
     on_device = upload(torch.from_numpy(table), device)
     return TokenRows(samples=on_device[0], tokens=on_device[1])

@@ -1,13 +1,14 @@
 """Attention kernels that expose the log-sum-exp (``lse``) of the scores.
 
 ``forward`` takes ``(query, key, value)`` and returns ``(output, lse)``. Keys and values may have
-fewer heads than the query. ``backward`` takes ``(grad_output, query, key, value, output, lse)``,
-where ``output`` and ``lse`` may be the result of attending to more keys, and returns the gradients
-of query, key and value. All kernels use memory linear in the sequence length. Tensors have the
-shape ``(batch_size, heads, seq_len, head_dim)``, and ``lse`` lacks the last of these dimensions.
+fewer heads than the query. ``backward`` takes ``(grad_output, query, key, value, output, lse)`` and
+returns the query, key and value gradients. The ``output`` and ``lse`` that it receives may come
+from attending to more keys than the ones in this call. Every kernel's memory use is linear in the
+sequence length. Tensors have shape ``(batch_size, heads, seq_len, head_dim)``, except for ``lse``,
+which has no ``head_dim`` dimension.
 
-No public function of torch accepts such an ``output`` and ``lse``, so these are the operators
-behind ``scaled_dot_product_attention``. Those of CUDA check themselves at their first use.
+PyTorch has no public function that accepts a merged ``output`` and ``lse``, so we directly call the
+operators behind ``scaled_dot_product_attention``. The CUDA kernels run a self-check on first use.
 """
 
 from __future__ import annotations
@@ -34,14 +35,15 @@ if TYPE_CHECKING:
 
 _QUERY_CHUNK = 128  # The unfused kernel materializes the scores of this many queries at a time.
 _LSE_ALIGNMENT = 32  # CUDA's memory-efficient kernel pads lse to a multiple of this length.
-_FLASH_ALIGNMENT = 8  # Unlike SDPA, the flash operator does not pad head_dim to a multiple of this.
+_FLASH_ALIGNMENT = 8  # Flash needs head_dim to be a multiple of this, and only SDPA pads it.
 
 
 class Kernel(NamedTuple):
-    """A forward function and its backward. Both take ``is_causal`` and ``scale`` by keyword.
+    """A kernel's forward and backward functions. Both take ``is_causal`` and ``scale`` keywords.
 
-    With ``upcast``, fp16 and bf16 inputs are converted to float32 first. Otherwise the kernel
-    rounds the results of each tile to their dtype, which loses accuracy where tiles cancel.
+    If ``upcast`` is set, fp16 and bf16 inputs are converted to float32 first. Otherwise, the kernel
+    rounds each tile's results to the input dtype, which loses accuracy when contributions from
+    different tiles cancel out.
     """
 
     name: str
@@ -51,13 +53,13 @@ class Kernel(NamedTuple):
 
 
 class PackedLengths(NamedTuple):
-    """Describes sequences that are laid end to end in a batch of one.
+    """Describes sequences that are concatenated into a batch of size one.
 
     Attributes:
-        query_bounds: Where the queries of each sequence begin, followed by their total number.
-        key_bounds: The same for the keys.
-        max_queries: An upper bound of the number of queries in a sequence.
-        max_keys: The same for the keys.
+        query_bounds: The index of each sequence's first query, followed by the total query count.
+        key_bounds: Like ``query_bounds``, but for the keys.
+        max_queries: An upper bound on the number of queries per sequence.
+        max_keys: An upper bound on the number of keys per sequence.
     """
 
     query_bounds: Tensor
@@ -69,12 +71,12 @@ class PackedLengths(NamedTuple):
     def on_device(
         queries: Sequence[int], keys: Sequence[int], device: torch.device
     ) -> PackedLengths:
-        """Copy the lengths of the sequences to a device, without waiting for it."""
+        """Copy the sequence lengths to a device without a host sync."""
         query_bounds = [0, *accumulate(queries)]
         key_bounds = [0, *accumulate(keys)]
         table = torch.tensor([query_bounds, key_bounds], dtype=torch.int32, device="cpu")
         bounds = upload(table, device)
-        # With a bound of 1, the kernel takes a path for decoding, which rearranges the heads.
+        # If max_queries is 1, the kernel takes a special decoding path that rearranges the heads.
         max_queries = max(*queries, 2)
         return PackedLengths(
             query_bounds=bounds[0],
@@ -84,11 +86,11 @@ class PackedLengths(NamedTuple):
         )
 
 
-# ---- the choice of a kernel ----------------------------------------------------------------------
+# ---- kernel selection ----------------------------------------------------------------------------
 
 
 def select_kernel(query: Tensor, key: Tensor, value: Tensor, *, allows_cudnn: bool) -> Kernel:
-    """Return the kernel that SDPA would choose, or the next one if that fails its self-check."""
+    """Return the kernel that SDPA would choose, or the next best if it fails its self-check."""
     has_one_head_dim = query.size(3) == value.size(3)
     if query.is_cpu and has_one_head_dim:
         return _CPU_FLASH
@@ -103,10 +105,10 @@ def select_kernel(query: Tensor, key: Tensor, value: Tensor, *, allows_cudnn: bo
 
 
 def can_pack(kernel: Kernel, query: Tensor, key: Tensor, value: Tensor) -> bool:
-    """Return whether :func:`packed_kernel` may be used beside a kernel."""
+    """Return whether :func:`packed_kernel` can be used alongside ``kernel``."""
     if kernel is not _FLASH:
         return False
-    if is_capturing():  # A replay would read indices that have long been freed.
+    if is_capturing():  # Replaying the CUDA graph would read indices that were already freed.
         return False
     return _passes_check("variable-length flash attention", _compare_packed, query, key, value)
 
@@ -121,9 +123,10 @@ def packed_kernel(lengths: PackedLengths) -> Kernel:
 def _cuda_candidates(
     query: Tensor, key: Tensor, value: Tensor, *, allows_cudnn: bool
 ) -> list[Kernel]:
-    """Return the fused kernels that are enabled and support the inputs, SDPA's choice first."""
+    """Return the enabled fused kernels that support these inputs, starting with SDPA's choice."""
     grouped = _sdpa_params(query, key, value, enable_gqa=True)
-    # The memory-efficient kernel gets repeated keys, so it is asked about equal numbers of heads.
+    # We repeat the key heads for the memory-efficient kernel, so check whether it supports these
+    # inputs with the same number of query and key heads.
     one_query_per_key = query.narrow(dim=1, start=0, length=key.size(1))
     repeated = _sdpa_params(one_query_per_key, key, value, enable_gqa=False)
     candidates = {}
@@ -134,7 +137,8 @@ def _cuda_candidates(
         candidates[SDPBackend.EFFICIENT_ATTENTION] = _EFFICIENT
     if allows_cudnn and cuda.can_use_cudnn_attention(grouped):
         candidates[SDPBackend.CUDNN_ATTENTION] = _CUDNN
-    if len(candidates) < 2:  # SDPA might have no choice at all, and raise.
+    # With no usable backend, asking SDPA for its choice would raise an error.
+    if len(candidates) < 2:
         return list(candidates.values())
 
     preferred = sdpa_backend(query, key, value)
@@ -180,7 +184,7 @@ def _flash_backward(
     scale: float,
 ) -> Tensors:
     _, backward = sdpa_operators("flash")
-    rng_state = query.new_empty(2, dtype=torch.uint64)  # Its value matters only with dropout.
+    rng_state = query.new_empty(2, dtype=torch.uint64)  # Only used for dropout.
     return backward(
         grad,
         query,
@@ -218,7 +222,7 @@ def _packed_backward(
 ) -> Tensors:
     _, backward = sdpa_operators("packed")
     *inputs, lse = tensors
-    rng_state = lse.new_empty(2, dtype=torch.uint64)  # Its value matters only with dropout.
+    rng_state = lse.new_empty(2, dtype=torch.uint64)  # Only used for dropout.
     grads = backward(
         *[_tokens_first(x) for x in inputs],
         lse.squeeze(0),
@@ -238,7 +242,7 @@ def _tokens_first(x: Tensor) -> Tensor:
 
 
 def _as_batch(x: Tensor) -> Tensor:
-    """Invert :func:`_tokens_first`."""
+    """Undo :func:`_tokens_first`."""
     return x.transpose(0, 1).unsqueeze(0)
 
 
@@ -265,9 +269,10 @@ def _cudnn_backward(
     scale: float,
 ) -> Tensors:
     _, backward = sdpa_operators("cudnn")
-    seed = query.new_empty((), dtype=torch.int64)  # Its value matters only with dropout.
-    # torch finds its cached plan by the strides of query, key and value, although the plan also
-    # fixes those of the output and of its gradient. These must therefore follow from the query's.
+    seed = query.new_empty((), dtype=torch.int64)  # Only used for dropout.
+    # PyTorch caches cuDNN plans by the query, key and value strides, but a plan also hard-codes the
+    # strides of the output and its gradient. To match the cached plan, we derive their layout from
+    # the query's.
     return backward(
         grad_out=_dense_like(grad, query),
         query=query,
@@ -289,14 +294,14 @@ def _cudnn_backward(
 
 
 def _dense_like(x: Tensor, like: Tensor) -> Tensor:
-    """Return ``x`` without gaps in memory, and with its dimensions in the order of ``like``."""
+    """Return ``x`` densely packed, with its dimensions in the same memory order as ``like``."""
     outer_dims = sorted(range(3), key=like.stride, reverse=True)
     memory_order = (*outer_dims, 3)
     dense = x.permute(memory_order).contiguous()
-    return dense.movedim((0, 1, 2, 3), memory_order)  # This undoes the permutation.
+    return dense.movedim((0, 1, 2, 3), memory_order)  # Undo the permutation.
 
 
-# ---- kernels that need one key head for each query head ------------------------------------------
+# ---- kernels that need one key head per query head -----------------------------------------------
 
 
 def _efficient_forward(*qkv: Tensor, is_causal: bool, scale: float) -> Tensors:
@@ -323,7 +328,7 @@ def _efficient_backward(
     if torch.version.hip is None:
         missing = -lse.size(2) % _LSE_ALIGNMENT
         lse = pad(lse, (0, missing), value=torch.inf)
-    seed = torch.zeros((), dtype=torch.int64, device="cpu")  # Its value matters only with dropout.
+    seed = torch.zeros((), dtype=torch.int64, device="cpu")  # Only used for dropout.
     # The kernel assumes that the output is stored as (batch_size, seq_len, heads, head_dim).
     output = output.transpose(1, 2).contiguous().transpose(1, 2)
     *grads, _grad_bias = backward(
@@ -371,8 +376,8 @@ def _unfused_backward(
     grad_query = torch.zeros_like(query)
     grad_key = torch.zeros_like(key)
     grad_value = torch.zeros_like(value)
-    # The backward of softmax subtracts the weighted mean of grad_weights over all keys, including
-    # those of other tiles. That mean equals grad @ output.
+    # Softmax's backward subtracts the weighted mean of grad_weights over all keys, including the
+    # keys in other tiles. That mean is equal to grad @ output.
     mean_grad_weight = (grad * output).sum(dim=3, keepdim=True)
     for rows, scores in _chunked_scores(query * scale, key, is_causal=is_causal):
         rows_query = query[:, :, rows]
@@ -392,7 +397,7 @@ def _unfused_backward(
 def _chunked_scores(
     query: Tensor, key: Tensor, *, is_causal: bool
 ) -> Iterator[tuple[slice, Tensor]]:
-    """Yield chunks of query indices, each with its attention scores against all keys."""
+    """Yield a slice for each chunk of queries, along with the chunk's scores against all keys."""
     for start in range(0, query.size(2), _QUERY_CHUNK):
         rows = slice(start, start + _QUERY_CHUNK)
         scores = query[:, :, rows] @ key.mT
@@ -404,7 +409,7 @@ def _chunked_scores(
 
 
 def _repeating_heads(kernel: Kernel) -> Kernel:
-    """Give a kernel grouped heads, by copying each key and value head for its query heads."""
+    """Add grouped-query support to a kernel by repeating its key and value heads."""
 
     def forward(query: Tensor, key: Tensor, value: Tensor, **options: object) -> Tensors:
         heads = query.size(1)
@@ -416,7 +421,7 @@ def _repeating_heads(kernel: Kernel) -> Kernel:
         grad, query, key, value, output, lse = tensors
         heads = query.size(1)
         key_heads = key.size(1)
-        # The copies are not named, so that they are freed before their gradients are summed.
+        # Pass the repeated heads as temporaries, so they're freed before we sum their gradients.
         grad_query, grad_key, grad_value = kernel.backward(
             grad,
             query,
@@ -434,7 +439,7 @@ def _repeating_heads(kernel: Kernel) -> Kernel:
 
 
 def _repeat_heads(x: Tensor, heads: int) -> Tensor:
-    """Repeat each head until there are ``heads``. For 4, the heads a, b become a, a, b, b."""
+    """Repeat each head to get ``heads`` in total. With ``heads=4``, a, b becomes a, a, b, b."""
     if x.size(1) == heads:
         return x
     copies = heads // x.size(1)
@@ -442,7 +447,7 @@ def _repeat_heads(x: Tensor, heads: int) -> Tensor:
 
 
 def _sum_repeated_heads(grad: Tensor, heads: int) -> Tensor:
-    """Return the gradient of the ``heads`` original heads, summed in at least float32."""
+    """Sum the repeated heads' gradients into the ``heads`` original heads, in at least float32."""
     if grad.size(1) == heads:
         return grad
     by_head = torch.unflatten(grad, dim=1, sizes=(heads, -1))
@@ -451,7 +456,7 @@ def _sum_repeated_heads(grad: Tensor, heads: int) -> Tensor:
 
 
 _CPU_FLASH = Kernel("flash attention for CPUs", _cpu_forward, _cpu_backward, upcast=True)
-if torch.__version__ < "2.9":  # Given grouped heads, this kernel accesses memory out of bounds.
+if torch.__version__ < "2.9":  # This kernel accesses out-of-bounds memory with grouped heads.
     _CPU_FLASH = _repeating_heads(_CPU_FLASH)
 _FLASH = Kernel("flash attention", _flash_forward, _flash_backward)
 _CUDNN = Kernel("cuDNN attention", _cudnn_forward, _cudnn_backward)
@@ -465,14 +470,14 @@ _UNFUSED = _repeating_heads(
 
 # ---- self-checks ---------------------------------------------------------------------------------
 
-# The numbers of queries and keys in each sequence of a test, with and without a causal mask. They
-# are no multiples of any block size.
+# The (query count, key count) of each test sequence, keyed by is_causal. The counts deliberately
+# aren't multiples of any block size.
 _TEST_LENGTHS = {True: [(131, 131), (5, 5)], False: [(37, 150), (70, 3)]}
 _RESULT_NAMES = ("the output", "lse", "the query's gradient", "the key's", "the value's")
 
 
 class _CheckConfig(NamedTuple):
-    """What a kernel is checked for. It is tested with other lengths and numbers of heads."""
+    """The settings that a self-check covers. The check picks its own lengths and head counts."""
 
     device: torch.device
     dtype: torch.dtype
@@ -482,7 +487,7 @@ class _CheckConfig(NamedTuple):
 
 
 class _KernelResults(NamedTuple):
-    """The results of a kernel and the right ones, in the order of ``_RESULT_NAMES``."""
+    """A kernel's actual and expected results, in the same order as ``_RESULT_NAMES``."""
 
     actual: Tensors
     expected: Tensors
@@ -495,7 +500,7 @@ def _passes_check(
     key: Tensor,
     value: Tensor,
 ) -> bool:
-    """Check a kernel for inputs like these. ``compare`` tests it with or without a causal mask."""
+    """Self-check a kernel for inputs like these, running ``compare`` with and without causality."""
     is_grouped = key.size(1) != query.size(1)
     config = _CheckConfig(
         device=query.device,
@@ -556,12 +561,12 @@ def _compare_packed(
 
 
 def _concatenate(sequences: Sequence[Tensors]) -> list[Tensor]:
-    """Lay the corresponding tensors of several sequences end to end."""
+    """Concatenate the corresponding tensors from multiple sequences along the token dimension."""
     return [torch.cat(tensors, dim=2) for tensors in zip(*sequences, strict=True)]
 
 
 def _test_inputs(config: _CheckConfig, batch_size: int, queries: int, keys: int) -> list[Tensor]:
-    """Return a gradient, query, key and value in float64, which the dtype represents exactly."""
+    """Return a float64 gradient, query, key and value that ``config.dtype`` represents exactly."""
     heads = 4
     key_heads = 2 if config.is_grouped else heads
     shapes = [
@@ -580,18 +585,19 @@ def _test_inputs(config: _CheckConfig, batch_size: int, queries: int, keys: int)
 
 
 def _as_tile(x: Tensor, config: _CheckConfig) -> Tensor:
-    """Copy a test input to the device. Like a tile, it becomes a slice of a larger tensor."""
+    """Copy a test input to the device as a slice of a larger tensor, just like a real tile."""
     head_dim = x.size(3)
-    larger = pad(x, (head_dim, 0, 1, 1))  # This adds channels in front, and a token at each end.
+    larger = pad(x, (head_dim, 0, 1, 1))  # Add channels in front and one token at each end.
     larger = larger.to(config.device, config.dtype)
     return larger[:, :, 1:-1, head_dim:]
 
 
 def _run_test(kernel: Kernel, inputs: Tensors, *, is_causal: bool) -> list[Tensor]:
     grad, query, key, value = inputs
-    scale = 1.5 / query.size(3) ** 0.5  # This differs from the default.
+    scale = 1.5 / query.size(3) ** 0.5  # Deliberately different from the default scale.
     output, lse = kernel.forward(query, key, value, is_causal=is_causal, scale=scale)
-    # Other keys would have changed both results, and the backward must use them as they are given.
+    # Simulate merging with other keys, which changes both results. The backward kernel must use the
+    # values we pass in.
     merged_output = output / 2
     merged_lse = (lse + 1).contiguous()
     grads = kernel.backward(

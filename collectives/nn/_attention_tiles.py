@@ -1,11 +1,11 @@
-"""Decomposition of an attention mask into tiles that fused kernels compute without a mask.
+"""Splits an attention mask into tiles that fused kernels can compute without an explicit mask.
 
-A causal or sliding-window mask is a band around the diagonal, and documents cut the band into
-pieces. Each piece is covered by full rectangles and by square triangles along its two edges.
-Masked regions get no tile. Everything here runs on the host.
+A causal or sliding-window mask is a band around the diagonal, and document boundaries cut that band
+into pieces. We cover each piece with full rectangles, plus square triangular tiles along its two
+edges. Masked-out regions don't get a tile. Everything here runs on the host.
 
-Take 8 tokens on 2 ranks in zigzag order, with a causal mask. Rank 0 holds the tokens 0, 1, 6 and 7.
-Its queries need one triangle of its own keys, and one rectangle of those of rank 1::
+For example, take 8 tokens on 2 ranks in zigzag order, with a causal mask. Rank 0 has tokens 0, 1, 6
+and 7. Its queries need one triangle for its own keys and one rectangle for rank 1's keys::
 
     query    keys 0 1 6 7    keys 2 3 4 5
       0           x . . .         . . . .
@@ -25,19 +25,19 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 TileMask = Literal["full", "lower", "upper"]
-# The ID and the length of each run of equal IDs. The IDs 5, 5, 5, -1 are the runs (5, 3), (-1, 1).
+# Run-length encoded IDs, as (ID, length) pairs. E.g. 5, 5, 5, -1 becomes (5, 3), (-1, 1).
 Runs = tuple[tuple[int, int], ...]
 Documents = tuple[Runs, ...]  # The runs of each sample.
 
 
 class MaskPattern(NamedTuple):
-    """All that determines the tiles of one rank. See ``ring_attention`` for the options.
+    """Everything that determines one rank's tiles. See ``ring_attention`` for the options.
 
     Attributes:
         lengths: The number of keys at each position on the ring.
-        position: The position of the rank whose queries are considered.
-        documents: The documents of the whole sequence, or None if each sample is one document.
-        padding_attends: Whether the IDs mask only keys, like an ``attention_mask`` in transformers.
+        position: The ring position of the rank that owns the queries.
+        documents: The documents in the full sequence, or None if each sample is a single document.
+        padding_attends: Whether the IDs only mask keys, like ``attention_mask`` in transformers.
     """
 
     lengths: tuple[int, ...]
@@ -50,7 +50,7 @@ class MaskPattern(NamedTuple):
 
 
 class Tile(NamedTuple):
-    """A part of the attention matrix. Triangular tiles are square and include their diagonal."""
+    """A region of the attention matrix. Triangular tiles are square and include the diagonal."""
 
     batch: slice
     queries: slice
@@ -59,7 +59,7 @@ class Tile(NamedTuple):
 
 
 class Segment(NamedTuple):
-    """Consecutive tokens of a shard. The token at global position p has index ``p - offset``."""
+    """Consecutive tokens in a shard. Global position ``p`` is at local index ``p - offset``."""
 
     positions: range
     offset: int
@@ -72,7 +72,7 @@ class Segment(NamedTuple):
 
 
 class _GlobalTile(NamedTuple):
-    """A tile in global positions, which may be empty."""
+    """A possibly empty tile, expressed in global positions."""
 
     queries: range
     keys: range
@@ -80,14 +80,17 @@ class _GlobalTile(NamedTuple):
 
 
 class _Document(NamedTuple):
-    """The samples that have a document, and the ranges of its positions in each of them."""
+    """The samples that contain a document, and the position ranges it covers in each of them."""
 
     batch: slice
     spans: list[range]
 
 
 def find_documents(document_ids: Tensor) -> Documents:
-    """Encode IDs of shape ``(batch_size, seq_len)``, which are on the CPU and in global order."""
+    """Run-length encode IDs of shape ``(batch_size, seq_len)``.
+
+    The IDs must be on the CPU and in global order.
+    """
     samples = []
     for row in document_ids:
         ids, lengths = row.unique_consecutive(return_counts=True)
@@ -97,7 +100,7 @@ def find_documents(document_ids: Tensor) -> Documents:
 
 
 def in_global_order(shards: Sequence[Tensor], *, zigzag: bool) -> Tensor:
-    """Concatenate shards of shape ``(batch_size, length)`` to the sequence that they came from."""
+    """Reassemble the original sequence from shards of shape ``(batch_size, length)``."""
     lengths = [shard.size(1) for shard in shards]
     batch_size = len(shards[0])
     sequence = shards[0].new_empty(batch_size, sum(lengths))
@@ -112,10 +115,10 @@ def in_global_order(shards: Sequence[Tensor], *, zigzag: bool) -> Tensor:
 
 
 def plan_tiles(pattern: MaskPattern) -> list[list[Tile]]:
-    """Return, for the keys at each position on the ring, the tiles that the queries attend to."""
+    """Return the tiles to compute for each block of keys, indexed by position on the ring."""
     has_band = pattern.is_causal or pattern.window_size is not None
     if not has_band and pattern.documents is None:
-        # In this case only, the number of queries may differ from that of the keys.
+        # This is the only case where the number of queries may differ from the number of keys.
         everything = slice(None)
         full_tile = Tile(batch=everything, queries=everything, keys=everything, mask="full")
         return [[full_tile] for _ in pattern.lengths]
@@ -141,8 +144,8 @@ def plan_tiles(pattern: MaskPattern) -> list[list[Tile]]:
 def _shard_segments(lengths: Sequence[int], *, zigzag: bool) -> list[list[Segment]]:
     """Locate each rank's shard in the sequence.
 
-    In zigzag order, each rank in turn takes the *head* of its shard from the front of the remaining
-    sequence, and the *tail* from its back. For the lengths 4 and 3, the segments are::
+    In zigzag order, the ranks take turns. Each takes the *head* of its shard from the front of the
+    remaining sequence and the *tail* from the back. For shard lengths 4 and 3, the segments are::
 
         rank   head                    tail
         0      range(0, 2), offset 0   range(5, 7), offset 3
@@ -186,7 +189,7 @@ def _locate_documents(pattern: MaskPattern) -> Iterator[_Document]:
 
 
 def _documents_from_runs(runs: Runs, batch: slice) -> list[_Document]:
-    """Collect the runs with the same ID into one document. Negative IDs are padding."""
+    """Group runs that have the same ID into one document. Negative IDs are padding."""
     spans_by_id = defaultdict(list)
     start = 0
     for document_id, length in runs:
@@ -198,7 +201,7 @@ def _documents_from_runs(runs: Runs, batch: slice) -> list[_Document]:
 
 
 def _within(spans: Sequence[range], segments: Sequence[Segment]) -> list[Segment]:
-    """Return the parts of the segments that lie in any of the spans."""
+    """Return the portions of the segments that overlap any of the spans."""
     overlaps = []
     for positions, offset in segments:
         for span in spans:
@@ -216,8 +219,8 @@ def _within(spans: Sequence[range], segments: Sequence[Segment]) -> list[Segment
 def _cover(
     pattern: MaskPattern, batch: slice, queries: Sequence[Segment], keys: Sequence[Segment]
 ) -> Iterator[Tile]:
-    """Yield the tiles between the queries and the keys of one document."""
-    # A query sees this many keys to its left and to its right, in addition to its own.
+    """Yield the tiles that cover one document's queries and keys."""
+    # The number of keys a query attends to on its left and on its right, not counting its own.
     left = sum(pattern.lengths)
     if pattern.window_size is not None:
         left = pattern.window_size - 1
@@ -240,12 +243,12 @@ def _cover(
 
 
 def _band(queries: range, keys: range, *, left: int, right: int) -> Iterator[_GlobalTile]:
-    """Cover the pairs with ``query - left <= key <= query + right``; some pieces may be empty.
+    """Tile the region where ``query - left <= key <= query + right``. Some tiles may be empty.
 
-    The queries are cut into strips, in which each edge of the band is either diagonal or vertical.
-    An edge is vertical where the first or the last of ``keys`` cuts the band off. With ``left=4``
-    and ``right=0``, the strip of the queries 5 to 7 has an upper triangle, a full rectangle and a
-    lower triangle::
+    We cut the queries into strips so that, within a strip, each edge of the band is either diagonal
+    or vertical. An edge is vertical where the band runs into the start or end of ``keys``. For
+    example, with ``left=4`` and ``right=0``, the strip for queries 5 to 7 has an upper triangle, a
+    full rectangle and a lower triangle::
 
         query    keys 0 1 2 3 4 5 6 7
           5           . u u f f l . .
@@ -253,17 +256,17 @@ def _band(queries: range, keys: range, *, left: int, right: int) -> Iterator[_Gl
           7           . . . f f l l l
     """
     width = left + right + 1
-    # The queries outside of start:end see none of these keys.
+    # Queries outside start:end don't attend to any of these keys.
     start = max(queries.start, keys.start - right)
     end = min(queries.stop, keys.stop + left)
     while start < end:
-        # These are the edges of the band in the strip's first row, whether these keys exist or not.
+        # The band's edges in the strip's first row. They may fall outside the range of keys.
         left_edge = start - left
         right_edge = start + right
         is_left_diagonal = left_edge > keys.start
         is_right_diagonal = right_edge < keys.stop
 
-        # The strip ends where an edge changes its direction.
+        # The strip ends where an edge changes direction.
         stop = end
         if not is_left_diagonal:
             stop = min(stop, keys.start + left + 1)
@@ -274,7 +277,7 @@ def _band(queries: range, keys: range, *, left: int, right: int) -> Iterator[_Gl
         strip = range(start, stop)
         height = len(strip)
 
-        # The rectangle has the keys that the triangles leave.
+        # The rectangle covers the keys that the triangles don't.
         full_start = keys.start
         full_stop = keys.stop
         if is_right_diagonal:
@@ -294,9 +297,10 @@ def _band(queries: range, keys: range, *, left: int, right: int) -> Iterator[_Gl
 
 
 def _append_joined(tiles: list[Tile], tile: Tile) -> None:
-    """Append a tile, and join it with its predecessors wherever that gives another tile.
+    """Append a tile, merging it with the preceding tiles whenever they form a larger tile.
 
-    The two segments of a zigzag shard are far apart in the sequence, but adjacent in memory.
+    This helps with zigzag shards, whose two segments are far apart in the sequence but adjacent in
+    memory.
     """
     while tiles:
         joined = _join_rectangles(tiles[-1], tile)
@@ -313,7 +317,7 @@ def _append_joined(tiles: list[Tile], tile: Tile) -> None:
 
 
 def _join_rectangles(first: Tile, second: Tile) -> Tile | None:
-    """Join a rectangle with one that lies below it, or to its right."""
+    """Merge two rectangles if the second is directly below or to the right of the first."""
     are_rectangles = first.mask == second.mask == "full"
     if not are_rectangles or first.batch != second.batch:
         return None
@@ -331,9 +335,9 @@ def _join_rectangles(first: Tile, second: Tile) -> Tile | None:
 
 
 def _join_triangles(top: Tile, corner: Tile, bottom: Tile) -> Tile | None:
-    """Join two consecutive lower triangles and the rectangle in the corner between them.
+    """Merge two consecutive lower triangles and the rectangle in the corner between them.
 
-    With the initials of the arguments, the result looks like this::
+    The result looks like this, where t is ``top``, c is ``corner`` and b is ``bottom``::
 
         t . . .
         t t . .

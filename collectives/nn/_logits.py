@@ -1,10 +1,12 @@
-"""Computes the sums that a contrastive loss needs from the local logits, without communicating.
+"""Reduces this rank's logits to the sums that a contrastive loss needs, without communicating.
 
-Large logits are computed in tiles of a few columns, which the backward pass recomputes. A tile has
-all rows, so only the gradient of the rows is a sum over the tiles, and a rank has few rows.
+A large logit matrix is computed in tiles of a few columns each, and the tiles are recomputed in
+backward. Every tile spans all rows, so only the rows' gradient has to be accumulated across tiles,
+and each rank has few rows.
 
-For example, rank 1 holds the pairs 2 to 4 of five, and there is one hard negative. Each ``+`` marks
-a *diagonal* logit, between an image and its paired text. The diagonal starts at the offset 2::
+In this example, rank 1 has pairs 2 to 4 out of five, and there's one hard negative. Each ``+``
+marks a *diagonal* logit, i.e. the logit for an image and its paired text. The diagonal starts at
+offset 2::
 
                 tile 0    tile 1
                 0 1 2     3 4 negative
@@ -12,13 +14,13 @@ a *diagonal* logit, between an image and its paired text. The diagonal starts at
     image 3     . . .     + . .
     image 4     . . .     . + .
 
-On a GPU, one pass over a tile takes as long as its matrix multiplication. The gradients of the
-logits are therefore written by hand, which saves passes. Both passes consist of
-differentiable operations. So double backward works, and ``torch.func``, forward-mode AD and an
-exported program can differentiate the forward pass by themselves.
+On a GPU, a single pass over a tile takes as long as the tile's matrix multiplication, so we write
+the logits' gradients by hand to reduce the number of passes. Both forward and backward only use
+differentiable operations. This means that double backward works, and that ``torch.func``,
+forward-mode AD and exported programs can differentiate the forward code directly.
 
-Under forward-mode AD, the forward pass changes no tensor in place. ``torch.func.linearize`` folds
-the constants of that pass, and would lose or repeat such a change.
+Under forward-mode AD, the forward code avoids in-place operations. ``torch.func.linearize`` applies
+constant folding to it, which would drop or repeat them.
 """
 
 from __future__ import annotations
@@ -40,20 +42,21 @@ if TYPE_CHECKING:
 Tensors = tuple[Tensor, ...]
 Gradients = tuple[Tensor | None, ...]
 
-_LOGITS_PER_TILE = 2**24  # These take 64 MiB in float32.
-_MIN_COLUMNS_PER_TILE = 128  # Each tile reads all rows, so narrower ones would be slow.
+_LOGITS_PER_TILE = 2**24  # 64 MiB in float32.
+_MIN_COLUMNS_PER_TILE = 128  # Every tile reads all rows, so narrower tiles would be slow.
 _SOFTPLUS_THRESHOLD = 40  # Above this, softplus(x) equals x even in float64.
 
 
 class Logits(NamedTuple):
-    """The matrix ``rows @ columns.T``, or a tile of that matrix, which is computed on demand.
+    """The lazily computed matrix ``rows @ columns.T``, or one tile of it.
 
     Attributes:
-        rows: This rank's images, multiplied by the scale.
-        columns: The texts and then the hard negatives of all ranks, or the tile's part of them.
-        labels: The labels of the global batch, which belong to the first columns of the matrix.
-        offset: The column of the matrix that holds the first row's diagonal logit.
-        start: The column of the matrix at which the tile starts.
+        rows: This rank's image features, multiplied by the logit scale.
+        columns: All ranks' text features followed by their hard negatives, or the slice of them
+            that belongs to this tile.
+        labels: The labels for the global batch. They correspond to the matrix's leading columns.
+        offset: The column in the full matrix that contains the first row's diagonal logit.
+        start: The column in the full matrix where this tile starts.
     """
 
     rows: Tensor
@@ -63,7 +66,7 @@ class Logits(NamedTuple):
     start: int = 0
 
     def tiles(self) -> list[Logits]:
-        """Return at least one tile."""
+        """Split the matrix into tiles. There's always at least one."""
         width = max(_LOGITS_PER_TILE // max(len(self.rows), 1), _MIN_COLUMNS_PER_TILE)
         if len(self.columns) <= width:
             return [self]
@@ -71,13 +74,14 @@ class Logits(NamedTuple):
         return [self._replace(columns=chunk, start=index * width) for index, chunk in chunks]
 
     def compute(self) -> Tensor:
-        """Return a new tensor, which may be modified in place."""
+        """Compute the logits as a new tensor that's safe to modify in place."""
         product = self.rows @ self.columns.T
-        # A selective checkpoint may save the product, and then forbids changing it.
+        # Selective checkpointing may save the product, in which case we aren't allowed to modify
+        # it.
         return product.clone() if not is_tracing() and dispatch_modes_active() else product
 
     def diagonal(self, x: Tensor) -> Tensor:
-        """Return a view of the elements of ``x`` at the positions of the diagonal logits."""
+        """Return a view of the elements in ``x`` that correspond to the diagonal logits."""
         return x.diagonal(self.offset - self.start)
 
     def fill_diagonal(self, x: Tensor, value: float) -> Tensor:
@@ -93,11 +97,11 @@ class Logits(NamedTuple):
         return rows[:, None] + self.offset == columns + self.start
 
     def slice_columns(self, x: Tensor) -> Tensor:
-        """Given one value for each column of the matrix, return the values of the tile."""
+        """Return this tile's slice of a tensor with one value per column in the full matrix."""
         return x[self.start : self.start + len(self.columns)]
 
     def other_positives(self, labels: Tensor) -> Tensor:
-        """Return where the row and the column are different pairs with the same label."""
+        """Return a mask of the off-diagonal logits whose row and column have the same label."""
         mask = labels.narrow(0, self.offset, len(self.rows))[:, None] == self.slice_columns(labels)
         mask = self.fill_diagonal(mask, 0)
         num_negatives = len(self.columns) - mask.size(1)
@@ -105,14 +109,14 @@ class Logits(NamedTuple):
 
 
 def _is_transformed() -> bool:
-    """Return whether the forward pass must be differentiable without a hand-written backward."""
+    """Return whether a transform or tracer needs to differentiate without our custom backward."""
     return transforms_active() or forward_ad_active() or is_tracing()
 
 
 def _backpropagate(
     ctx: Any, logits: Logits, compute_grad_logits: Callable[[Logits], Tensor]
 ) -> Gradients:
-    """Return the gradients of the rows and of the columns, unless they are frozen."""
+    """Return the gradients for the rows and the columns, or ``None`` for a side that's frozen."""
     grad_rows = None
     grad_columns = []
     with without_autocast(logits.rows):
@@ -123,7 +127,7 @@ def _backpropagate(
                 grad_rows = tile_grad if grad_rows is None else upcast(grad_rows).add_(tile_grad)
             if ctx.needs_input_grad[1]:
                 grad_columns.append(grad_logits.T @ tile.rows)
-            del grad_logits  # The next tile reuses the memory.
+            del grad_logits  # Free the memory so that the next tile can reuse it.
     if len(grad_columns) > 1:
         return grad_rows, torch.cat(grad_columns)
     return grad_rows, next(iter(grad_columns), None)
@@ -133,14 +137,15 @@ def _backpropagate(
 
 
 class SoftmaxSums(NamedTuple):
-    """What the softmax loss needs to know about the logits. No sum includes a diagonal logit.
+    """The logit statistics that the softmax loss needs. All sums exclude the diagonal logits.
 
-    The sum of the exponentials in a row or column is ``total * exp(maximum)``. The maxima only
-    prevent an overflow, so they need no gradient.
+    The sum of exponentials in a row or column is ``total * exp(maximum)``. The maxima are only
+    there to prevent overflow, so they don't need gradients.
 
     Attributes:
         diagonal: The diagonal logits.
-        positives: The sum of the other positives in each column, or no elements without labels.
+        positives: The sum of the off-diagonal positive logits in each column. Empty if there are no
+            labels.
     """
 
     row_maxima: Tensor
@@ -151,7 +156,7 @@ class SoftmaxSums(NamedTuple):
     positives: Tensor
 
     def append(self, tile: SoftmaxSums) -> SoftmaxSums:
-        """Return the sums that also cover the next tile."""
+        """Combine these sums with the next tile's sums."""
         row_maxima = torch.maximum(self.row_maxima, tile.row_maxima)
         first, second = (rescale(x.row_totals, x.row_maxima, row_maxima) for x in (self, tile))
         return SoftmaxSums(
@@ -165,12 +170,12 @@ class SoftmaxSums(NamedTuple):
 
 
 def rescale(totals: Tensor, maxima: Tensor, larger_maxima: Tensor) -> Tensor:
-    """Return the totals that stand for the same sums of exponentials with other maxima."""
+    """Rescale ``totals`` so they represent the same sums of exponentials with ``larger_maxima``."""
     return totals * (upcast(maxima) - larger_maxima).exp()
 
 
 def softmax_sums(logits: Logits, num_columns: int) -> SoftmaxSums:
-    """Return the sums of all rows, and the sums of the first ``num_columns`` columns."""
+    """Return the sums for all rows and for the first ``num_columns`` columns."""
     with without_autocast(logits.rows):
         if _is_transformed():
             return _sum_softmax(logits, num_columns)[0]
@@ -190,7 +195,8 @@ def _sum_softmax_tile(tile: Logits, num_columns: int) -> tuple[SoftmaxSums, Tens
     x = tile.compute()
     dtype = torch.promote_types(x.dtype, torch.float32)
     if tile.labels is not None and _is_transformed():
-        x = x.to(dtype)  # Autograd then sums the gradients as precisely as _Softmax.backward does.
+        # This makes autograd sum the gradients as precisely as _Softmax.backward does.
+        x = x.to(dtype)
     diagonal = tile.diagonal(x).to(dtype, copy=True)
     positives = diagonal.new_empty(0)
     if tile.labels is not None:
@@ -207,7 +213,7 @@ def _sum_softmax_tile(tile: Logits, num_columns: int) -> tuple[SoftmaxSums, Tens
 
 
 def _mask_diagonal(tile: Logits, x: Tensor) -> Tensor:
-    # With -inf, a row that has no other column would give NaN.
+    # Don't use -inf, which would produce NaN in a row that only contains its diagonal logit.
     return tile.fill_diagonal(x, torch.finfo(x.dtype).min)
 
 
@@ -218,9 +224,9 @@ def _maxima(x: Tensor, dim: int) -> Tensor:
 
 
 def _exponentiate(x: Tensor, row_maxima: Tensor, column_maxima: Tensor) -> Tensors:
-    """Return the exponentials for the rows, which may overwrite ``x``, and for the columns.
+    """Return the row-wise and column-wise exponentials. The row-wise ones may overwrite ``x``.
 
-    One matrix cannot serve both, because a whole column may be far below the maxima of the rows.
+    We need two matrices because an entire column may be far below the row maxima.
     """
     by_column = x[:, : len(column_maxima)] - column_maxima
     if forward_ad_active():
@@ -229,7 +235,10 @@ def _exponentiate(x: Tensor, row_maxima: Tensor, column_maxima: Tensor) -> Tenso
 
 
 class _Softmax(torch.autograd.Function):
-    """Takes the rows and the columns beside ``logits``, because autograd does not look inside."""
+    """Computes the softmax sums, with a hand-written backward.
+
+    ``rows`` and ``columns`` are passed separately because autograd doesn't look inside ``logits``.
+    """
 
     @staticmethod
     def forward(
@@ -249,16 +258,17 @@ class _Softmax(torch.autograd.Function):
         if all(grad is None for grad in grads):
             return None, None, None, None
         rows, columns, labels, row_maxima, column_maxima, *exponentials = ctx.saved_tensors
-        # If this rank ignores its loss, only the sums of the columns have gradients.
+        # If this rank doesn't use its loss, only the column sums have gradients.
         grad = SoftmaxSums(*grads)
-        # With labels, two terms almost cancel in a positive's gradient, so neither is rounded.
+        # With labels, a positive's gradient has two terms that nearly cancel, so avoid rounding
+        # them.
         dtype = rows.dtype if labels is None else torch.promote_types(rows.dtype, torch.float32)
         row_weights = _or_zeros(grad.row_totals, row_maxima).to(dtype)
         column_weights = _or_zeros(grad.column_totals, column_maxima).to(dtype)
         grad_diagonal = _or_zeros(grad.diagonal, row_maxima)
 
         def compute_grad_logits(tile: Logits) -> Tensor:
-            # The saved exponentials have no graph, which double backward needs.
+            # Double backward has to recompute the exponentials, since the saved ones have no graph.
             if exponentials and not torch.is_grad_enabled():
                 by_row, by_column = exponentials
             else:
@@ -289,8 +299,8 @@ def _or_zeros(grad: Tensor | None, like: Tensor) -> Tensor:
 
 def sigmoid_loss(logits: Logits, bias: Tensor) -> Tensor:
     """Return the sum of the binary cross-entropies of ``logits + bias``."""
-    # Without a dimension, the bias would be rounded to the dtype of the logits. As after a plain
-    # addition, the caller may change the bias before the backward pass.
+    # Add a dimension, because a 0-dim bias would be rounded to the logits' dtype. Clone it so the
+    # caller can still modify the bias before backward, as they could after an ordinary addition.
     bias = bias[None].clone()
     with without_autocast(logits.rows):
         if _is_transformed():

@@ -1,8 +1,8 @@
-"""Tests a fused kernel on the user's machine before it is trusted.
+"""Tests a fused kernel on the user's machine before we rely on it.
 
-Some kernels exist only on GPUs, and their contracts vary with the versions of torch and cuDNN. At
-its first use, such a kernel is compared with a plain implementation on a small input. If it fails,
-the caller uses a slower one, and the result is still right.
+Some kernels only exist on GPUs, and their behavior varies across PyTorch and cuDNN versions. The
+first time we use one, we compare it against a simple reference implementation on a small input. If
+it fails, the caller falls back to a slower kernel, so the results are still correct.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ from ..errors import KernelWarning
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    # Returns, for the name of each result, the kernel's value and the expected one.
+    # Returns a mapping from each result's name to its actual and expected values.
     Comparison = Callable[[], Mapping[str, tuple[Tensor, Tensor]]]
 
-# Rounding gives relative errors of about the dtype's epsilon, and a bug gives errors near 1.
+# Rounding causes relative errors around the dtype's epsilon, while bugs cause errors close to 1.
 _TOLERANCE_IN_EPSILONS = 4
 _MIN_TOLERANCE = 5e-3  # float32 kernels may compute in TF32.
 
@@ -33,23 +33,23 @@ _cached_results: dict[tuple[str, torch.device, torch.dtype], bool] = {}
 def passes_self_check(
     kernel: str, device: torch.device, dtype: torch.dtype, compare: Comparison
 ) -> bool:
-    """Return whether a kernel computes the right values, and warn once if it does not.
+    """Return whether a kernel computes correct results, and warn once if it doesn't.
 
-    Only the first call for a kernel, device and dtype runs ``compare``, which may synchronize the
-    device. It runs without grad, autocast and dispatch modes, and must not use the global random
-    number generators.
+    ``compare`` may synchronize the device, so it only runs on the first call for each kernel,
+    device and dtype. It runs with grad, autocast and dispatch modes disabled, and it must not use
+    the global random number generators.
 
     Args:
-        kernel: The name of the kernel, with all options for which it needs a separate check.
-        device: The device on which the kernel will run.
-        dtype: The dtype of its inputs, which determines the tolerance.
-        compare: Runs the kernel and its reference.
+        kernel: The kernel's name, including any options that need a separate check.
+        device: The device that the kernel will run on.
+        dtype: The input dtype, which determines the tolerance.
+        compare: Runs the kernel and the reference implementation.
     """
     key = (kernel, device, dtype)
     if key in _cached_results:
         return _cached_results[key]
     if is_capturing():
-        return False  # The host cannot read a result now.
+        return False  # The host can't read results during CUDA graph capture.
 
     failure = _find_failure(device, dtype, compare)
     _cached_results[key] = failure is None
@@ -66,14 +66,14 @@ def passes_self_check(
 
 def _find_failure(device: torch.device, dtype: torch.dtype, compare: Comparison) -> str | None:
     tolerance = max(_MIN_TOLERANCE, _TOLERANCE_IN_EPSILONS * torch.finfo(dtype).eps)
-    # A selective checkpoint would expect these operators again in its recomputation.
+    # Hide these ops from selective checkpointing, which would expect them again when recomputing.
     with disable_dispatch_modes(), torch.no_grad(), torch.autocast(device.type, enabled=False):
         try:
             for name, (actual, expected) in compare().items():
                 if actual.shape != expected.shape:
                     return f"{name} has the shape {tuple(actual.shape)}"
                 error = _relative_error(actual, expected)
-                if not error <= tolerance:  # This includes NaN.
+                if not error <= tolerance:  # Written this way so that NaN also fails.
                     return f"{name} has a relative error of {error:.2g}"
         except torch.OutOfMemoryError:
             raise

@@ -1,9 +1,9 @@
-"""A gradient cache, which runs an encoder on a batch whose activations would not fit in memory.
+"""A gradient cache, for running an encoder on a batch whose activations don't fit in memory.
 
-Each chunk of the batch is a non-reentrant activation checkpoint. All chunks therefore belong to one
-autograd graph, in which each parameter receives its gradient once, and DDP reduces it once.
-Autograd runs the newest node first, so it finishes one chunk before it recomputes the previous one.
-The rest of this module handles what a checkpoint alone would get wrong.
+Each chunk of the batch runs in a non-reentrant activation checkpoint. This puts all chunks in a
+single autograd graph, so each parameter gets its gradient once and DDP reduces it once. Autograd
+runs the newest node first, so it finishes one chunk before recomputing the previous one. The rest
+of this module handles the cases that checkpointing alone would get wrong.
 """
 
 from __future__ import annotations
@@ -32,35 +32,39 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-# An argument of one of these types cannot hold a value for each sample.
+# Arguments of these types can't contain per-sample values, so they're never split.
 _UNBATCHED_TYPES = (type(None), int, float, str, torch.dtype, torch.device, nn.Module)
 
 
 @disable_compile
 def gradient_cache(encoder: Callable[..., T], /, *args: Any, chunk_size: int, **kwargs: Any) -> T:
-    """Return ``encoder(*args, **kwargs)``, but hold the activations of only one chunk at a time.
+    """Return ``encoder(*args, **kwargs)``, storing only one chunk's activations at a time.
 
-    The encoder runs on ``chunk_size`` samples at a time, and only its outputs are kept. The
-    ordinary ``loss.backward()`` runs each chunk again. A contrastive loss can thus see a batch that
-    is many times larger than the encoder's memory allows, for the cost of a second forward pass.
+    The encoder runs on ``chunk_size`` samples at a time, and only its outputs are kept. Your usual
+    ``loss.backward()`` call then reruns each chunk. At the cost of this second forward pass, a
+    contrastive loss can use a batch many times larger than what would otherwise fit in memory.
 
-    The second pass has the same autocast settings and draws the same numbers from the global
-    generators of torch, NumPy and Python, so the gradients are exact with dropout. The encoder must
-    treat each sample independently, and must compute the same function in the backward pass. Pass
-    whatever changes before then, such as a loop variable or the name of an adapter, as an argument.
-    As with any activation checkpoint, leave its weights and its training mode as they are.
+    The second pass uses the same autocast settings and gets the same random numbers from the global
+    PyTorch, NumPy and Python generators, so gradients are exact even with dropout. The encoder must
+    process each sample independently, and it must compute the same function when it's rerun in
+    backward. If something changes before then, such as a loop variable or the name of a LoRA
+    adapter, pass it as an argument. As with any activation checkpoint, don't change the encoder's
+    weights or training mode between forward and backward.
 
-    DDP reduces the gradients once per step, and ranks may have different numbers of chunks. Either
-    call this function inside DDP's forward pass, as in Lightning's ``training_step``, or pass the
-    DDP or Fabric module itself as the encoder. An empty batch is passed on as one empty chunk.
+    DDP reduces the gradients once per step, and the number of chunks may differ across ranks. With
+    DDP, either call this function inside DDP's forward pass (e.g. in Lightning's
+    ``training_step``), or pass the DDP or Fabric module itself as the encoder. An empty batch is
+    passed to the encoder as a single empty chunk.
 
     Args:
-        encoder: A module or a function. It returns a tensor or a pytree of tensors, each with one
-            row per sample. All of them are kept, so pool the hidden states inside the encoder.
-        *args: The encoder's arguments, which may be nested in tuples, lists and mappings such as a
-            tokenizer's ``BatchEncoding``. Each tensor has the shape ``(batch, ...)`` and is split.
-            Every chunk receives the same numbers, strings, modules and tensors without dimensions.
-        chunk_size: The largest number of samples in one call of the encoder.
+        encoder: A module or function that returns a tensor or a pytree of tensors, each with one
+            row per sample. All outputs are kept in memory, so pool the hidden states inside the
+            encoder.
+        *args: The encoder's arguments. They may be nested in tuples, lists and mappings, such as a
+            tokenizer's ``BatchEncoding``. Tensors must have shape ``(batch, ...)`` and are split
+            into chunks. Numbers, strings, modules and 0-dim tensors are passed to every chunk
+            unchanged.
+        chunk_size: The maximum number of samples per encoder call.
         **kwargs: The encoder's keyword arguments, which are split in the same way.
 
     Returns:
@@ -68,13 +72,14 @@ def gradient_cache(encoder: Callable[..., T], /, *args: Any, chunk_size: int, **
         inputs and to every tensor that the encoder uses.
 
     Raises:
-        ArgumentError: If an input or an output does not have one row per sample. If the encoder
-            has a batch norm in training mode, an uninitialized lazy layer, or a layer that updates
-            its buffers, such as spectral norm. If it contains a DDP or FSDP module, or uses
-            reentrant checkpoints under DDP. In the backward pass, if it calls other layers or
-            returns other values. On an accelerator, comparing the values takes a synchronization,
-            so only the first 8 calls from each line of code do so, and then the 16th, the 32nd and
-            so on.
+        ArgumentError: If an input or output doesn't have one row per sample, or if the encoder
+            isn't supported. The encoder can't contain a batch norm in training mode, an
+            uninitialized lazy layer, a layer that updates its buffers (such as spectral norm), or a
+            DDP or FSDP module. Under DDP, it also can't use reentrant checkpoints. The backward
+            pass raises this error if the encoder calls a new trainable layer or returns different
+            values when it's rerun. On an accelerator, comparing the values requires a sync, so
+            they're only compared for the first 8 calls from each line of code, then for the 16th,
+            the 32nd and so on.
 
     Example:
         >>> encoder = torch.nn.Sequential(torch.nn.Linear(8, 4), torch.nn.Dropout(0.1))
@@ -100,7 +105,7 @@ def gradient_cache(encoder: Callable[..., T], /, *args: Any, chunk_size: int, **
         return _run_chunks(encoder, chunk_size, args, kwargs)
 
     # DDP's forward pass may broadcast buffers, and it searches its outputs for unused parameters.
-    # It must run once for the whole batch, so the loop over the chunks goes inside it.
+    # It has to run exactly once for the full batch, so we move the loop over the chunks inside it.
     module = ddp.module
     ddp.module = _ChunkedModule(module, chunk_size)
     try:
@@ -112,17 +117,18 @@ def gradient_cache(encoder: Callable[..., T], /, *args: Any, chunk_size: int, **
 def _run_chunks(
     encoder: Callable[..., T], chunk_size: int, args: tuple[Any, ...], kwargs: dict[str, Any]
 ) -> T:
-    """Run each chunk in a checkpoint, and concatenate the outputs."""
+    """Run each chunk in an activation checkpoint and concatenate the outputs."""
     checker = EncoderChecker(encoder)
     inputs = (args, kwargs)
     tensors = _batched_tensors(inputs)
-    # The containers are copied now, because the caller may change them before the backward pass.
+    # Copy the containers now, because the caller may modify them before the backward pass.
     inputs = _replace_batched_tensors(inputs, tensors)
     splits = [tensor.split(chunk_size) for tensor in tensors]
 
     outputs = []
     for chunk in zip(*splits, strict=True):
-        # If the chunks shared autocast's copy of a weight, they would sum its gradient in 16 bits.
+        # If the chunks shared autocast's cached copy of a weight, that weight's gradient would be
+        # accumulated in 16-bit precision.
         torch.clear_autocast_cache()
         with checker.checking():
             output = _checkpoint_without_early_stop(
@@ -142,13 +148,14 @@ def _run_chunks(
 def _checkpoint_without_early_stop(
     function: _Chunk, chunk: Sequence[Tensor], checker: EncoderChecker
 ) -> Any:
-    """Run a checkpoint whose second pass reaches the outputs, so that they can be compared."""
-    # In torch 2.8, checkpoint() has no argument early_stop.
+    """Run a checkpoint that recomputes all the way to the outputs, so that we can compare them."""
+    # Use the context manager, because checkpoint() has no early_stop argument in torch 2.8.
     with ExitStack() as setting:
         setting.enter_context(set_checkpoint_early_stop(enable=False))
 
         def run(*tensors: Tensor) -> object:
-            setting.close()  # It is global, and must not apply to the encoder's own checkpoints.
+            # The setting is global, so undo it before the encoder runs its own checkpoints.
+            setting.close()
             return function(*tensors)
 
         context_fn = partial(_checkpoint_contexts, checker)
@@ -156,7 +163,7 @@ def _checkpoint_without_early_stop(
 
 
 class _Chunk:
-    """The function of one checkpoint, which runs once in the forward pass and again in backward."""
+    """The checkpointed function for one chunk. It runs once in forward and again in backward."""
 
     def __init__(
         self,
@@ -178,15 +185,17 @@ class _Chunk:
         try:
             output = self._encode(chunk)
         except ArgumentError as error:
-            # In torch 2.9, a checkpoint that raises keeps its hooks while the traceback is alive.
-            # In a notebook, they would corrupt the next attempt. The caller raises this instead.
+            # In torch 2.9, if a checkpoint raises an exception, its hooks stay installed as long as
+            # the traceback is alive. In a notebook, they would corrupt the next attempt. So we
+            # return the error and let the caller raise it.
             return error
         self._first_outputs = self._checker.outputs_to_compare(_batched_tensors(output))
         return output
 
     def _encode(self, chunk: Sequence[Tensor]) -> object:
-        """Call the encoder with the tensors of the chunk in place of those of the batch."""
-        # The encoder may modify its arguments, and the second pass needs the original ones.
+        """Call the encoder with this chunk's tensors in place of the full batch's."""
+        # Clone the inputs, since the encoder may modify them and the second pass needs the
+        # originals.
         copies = [tensor.clone() for tensor in chunk]
         args, kwargs = _replace_batched_tensors(self._inputs, copies)
         output = self._encoder(*args, **kwargs)
@@ -194,7 +203,7 @@ class _Chunk:
 
 
 def _copy_output(leaf: object, rows: int) -> Tensor | None:
-    """Copy an output, because a view such as ``hidden[:, 0]`` would keep all of ``hidden``."""
+    """Copy an output, because a view like ``hidden[:, 0]`` would keep all of ``hidden`` alive."""
     if leaf is None:
         return None
     if isinstance(leaf, Tensor) and leaf.shape[:1] == (rows,):
@@ -210,7 +219,7 @@ def _copy_output(leaf: object, rows: int) -> Tensor | None:
 
 
 def _check_inputs(args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-    """Raise unless it is clear how to split each argument."""
+    """Raise unless there's an unambiguous way to split each argument into chunks."""
     for argument in (*args, *kwargs.values()):
         _map_leaves(_check_input, argument, is_leaf=_is_sequence_of_values)
     sizes = {len(tensor) for tensor in _batched_tensors((args, kwargs))}
@@ -234,7 +243,7 @@ def _check_input(leaf: object) -> object:
 
 
 def _is_sequence_of_values(node: object) -> bool:
-    """Return whether a node is like ``[5, 3, 8]``, which might have an item for each sample."""
+    """Return whether a node is a sequence like ``[5, 3, 8]``, which might be per-sample data."""
     if not isinstance(node, list | tuple) or not node:
         return False
     return all(isinstance(item, int | float | str) for item in node)
@@ -249,7 +258,7 @@ def _describe(leaf: object) -> str:
 def _map_leaves(
     function: Callable[[object], object], tree: T, is_leaf: Callable[[object], bool] | None = None
 ) -> T:
-    """Like ``tree_map``, but also enter mappings that torch does not know, as ``BatchEncoding``."""
+    """Like ``tree_map``, but also recurse into unregistered mappings such as ``BatchEncoding``."""
 
     def visit(leaf: object) -> object:
         if not isinstance(leaf, Mapping):
@@ -261,7 +270,7 @@ def _map_leaves(
 
 
 def _batched_tensors(tree: object) -> list[Tensor]:
-    """Return the tensors of a pytree that have a first dimension."""
+    """Return the tensors in a pytree that have at least one dimension."""
     tensors = []
 
     def collect(leaf: object) -> object:
@@ -274,7 +283,7 @@ def _batched_tensors(tree: object) -> list[Tensor]:
 
 
 def _replace_batched_tensors(tree: T, tensors: Sequence[Tensor]) -> T:
-    """Return a copy of a pytree with other tensors in place of its :func:`_batched_tensors`."""
+    """Return a copy of a pytree with its :func:`_batched_tensors` replaced by ``tensors``."""
     remaining = iter(tensors)
 
     def replace(leaf: object) -> object:
@@ -289,10 +298,11 @@ def _replace_batched_tensors(tree: T, tensors: Sequence[Tensor]) -> T:
 
 
 def _find_ddp(encoder: object) -> DistributedDataParallel | None:
-    """Return the encoder if it is DDP, or the DDP inside a wrapper such as Fabric's."""
+    """Return the encoder if it's a DDP module, or the DDP inside a wrapper such as Fabric's."""
     if not isinstance(encoder, nn.Module):
         return None
-    # The `module` of a wrapper leads past DDP. That of a model which merely contains DDP does not.
+    # A wrapper's `module` attribute skips past DDP to the underlying model. That's how we
+    # distinguish a wrapper from a model that just contains a DDP submodule.
     wrapped = getattr(encoder, "module", None)
     if not isinstance(wrapped, nn.Module):
         return None
@@ -306,7 +316,7 @@ def _find_ddp(encoder: object) -> DistributedDataParallel | None:
 
 
 class _ChunkedModule(nn.Module):
-    """Takes the place of DDP's module for one call, and runs that module in chunks."""
+    """Temporarily replaces the module inside DDP and runs that module in chunks."""
 
     def __init__(self, module: nn.Module, chunk_size: int) -> None:
         super().__init__()
@@ -314,7 +324,7 @@ class _ChunkedModule(nn.Module):
         self._chunk_size = chunk_size
 
     def named_modules(self, *args: Any, **kwargs: Any) -> Any:
-        """Keep the names of all layers, because DDP selects the buffers to broadcast by name."""
+        """Preserve the original layer names, since DDP picks the buffers to broadcast by name."""
         return self._module.named_modules(*args, **kwargs)
 
     @disable_compile
@@ -328,12 +338,12 @@ class _ChunkedModule(nn.Module):
 def _checkpoint_contexts(
     checker: EncoderChecker,
 ) -> tuple[AbstractContextManager[None], AbstractContextManager[None]]:
-    """Return the contexts of the two passes. A checkpoint calls this just before the first."""
+    """Return the contexts for both passes. ``checkpoint`` calls this just before the first one."""
     return nullcontext(), _SecondPass(checker)
 
 
 class _SecondPass:
-    """The context in which a chunk runs again. With ``retain_graph``, it is entered repeatedly."""
+    """The context for rerunning a chunk. With ``retain_graph``, it may be entered repeatedly."""
 
     def __init__(self, checker: EncoderChecker) -> None:
         self._checker = checker
@@ -341,7 +351,8 @@ class _SecondPass:
         self._cleanup = ExitStack()
 
     def __enter__(self) -> None:
-        # Without the hook of the first pass, a compiled encoder would run a different graph.
+        # Install the same hook as in the first pass, or a compiled encoder would run a different
+        # graph.
         self._cleanup.enter_context(hook_module_calls(self._checker))
         self._cleanup.callback(_RandomStates().restore)
         self._first_pass_states.restore()
@@ -351,10 +362,11 @@ class _SecondPass:
 
 
 class _RandomStates:
-    """The states of the global generators that a checkpoint may miss.
+    """A snapshot of the global RNG states that activation checkpointing might not restore.
 
-    A checkpoint restores torch's generators only for the CPU and the devices of its inputs, but an
-    encoder may move its inputs. Some models also draw from NumPy, as wav2vec 2.0 does for masks.
+    A checkpoint only restores PyTorch's generators for the CPU and for its inputs' devices, but an
+    encoder may move its inputs to another device. Some models also use NumPy's generator, e.g.
+    wav2vec 2.0 for its masks.
     """
 
     def __init__(self) -> None:
@@ -373,7 +385,7 @@ class _RandomStates:
 
 
 def _accelerators_in_use() -> list[torch.device]:
-    """Return all devices of the accelerator, unless this process has not initialized it."""
+    """List all accelerator devices, provided that this process has initialized the accelerator."""
     accelerator = torch.accelerator.current_accelerator()
     if accelerator is None:
         return []

@@ -1,4 +1,4 @@
-"""The mean over the global batch of all ranks."""
+"""Computes a mean over the global batch across all ranks."""
 
 from __future__ import annotations
 
@@ -27,39 +27,41 @@ def global_mean(
     axis: Axes = None,
     group: GroupOrMesh = None,
 ) -> Tensor:
-    """Return the mean over the rows of all ranks, without gathering the rows.
+    """Return the mean over all ranks' samples, without gathering them.
 
-    Every rank gets ``x.mean(0)``, or ``x[mask].mean(0)``, of the global batch. Every rank must make
-    the call, even a rank without rows. The sum is computed in at least float32 and the count in
-    int64. Both travel in one ``all_reduce``, and the host does not wait for the device.
+    Every rank gets ``x.mean(0)`` (or ``x[mask].mean(0)``) for the global batch. All ranks must make
+    the call, even if their batch is empty. The sum is computed in at least float32 and the count in
+    int64. Both are sent in a single ``all_reduce``, and there's no host sync.
 
-    ``x`` receives the gradient of the **sum over ranks** of the losses. DDP and FSDP divide by the
-    number of ranks, so a loss that all ranks compute from the result needs no further scaling.
-    Double backward is supported, and so is ``torch.compile`` with ``fullgraph=True``.
+    ``x`` receives the gradient of the losses **summed across ranks**. DDP and FSDP divide by the
+    number of ranks, so if every rank computes its loss from the result, you don't need any
+    additional scaling. Double backward and ``torch.compile`` with ``fullgraph=True`` are both
+    supported.
 
     Args:
-        x: A tensor of shape ``(rows, *features)``. The number of rows may differ between ranks. For
-            the mean of all elements, pass ``x.flatten()``.
-        exchange: An Exchange over the ranks that share the global batch. Without an Exchange, the
-            call works like ``collectives.functional``, and needs no ``join``.
-        mask: A boolean tensor on the device of ``x`` that is ``True`` for the rows that count. The
-            other rows may hold NaN, and get a gradient of zero. As with ``x[mask]``, a NaN target
-            can still reach the gradients of the operations that have computed ``x``. A mask may
-            span several leading dimensions of ``x``, such as ``(batch, tokens)``. The mean then
-            removes all of these dimensions, and their sizes may differ between ranks.
+        x: A tensor of shape ``(rows, *features)``. The number of rows may differ across ranks. To
+            average over all elements, pass ``x.flatten()``.
+        exchange: An Exchange over the ranks that share the global batch. If you omit it, the call
+            works like ``collectives.functional`` and doesn't need ``join``.
+        mask: A boolean tensor on the same device as ``x`` that is ``True`` for the rows to include.
+            Excluded rows may contain NaN, and their gradient is zero. However, as with ``x[mask]``,
+            a NaN target can still leak into the gradients of the operations that computed ``x``.
+            The mask may cover multiple leading dimensions of ``x``, such as ``(batch, tokens)``. In
+            that case, the mean is taken over all of those dimensions, and their sizes may differ
+            across ranks.
         axis: The mesh axis to average over, or a tuple of axes. Defaults to all ranks.
-        group: Without an Exchange, the process group or one-dimensional ``DeviceMesh`` that shares
-            the global batch. Defaults to all ranks.
+        group: The process group or one-dimensional ``DeviceMesh`` that shares the global batch, if
+            you don't pass an Exchange. Defaults to all ranks.
 
     Returns:
-        A tensor of shape ``features`` in the dtype of ``x``, or in float32 if ``x`` holds
-        integers or booleans. **If no rank has a row that counts, the result is zero,** whereas
-        ``torch.mean`` returns NaN.
+        A tensor of shape ``features`` with the same dtype as ``x``, or float32 if ``x`` is an
+        integer or boolean tensor. **If there are no rows to average on any rank, the result is
+        zero,** whereas ``torch.mean`` would return NaN.
 
     Raises:
         ArgumentError: If ``x`` is a scalar, or ``mask`` has the wrong dtype, shape or device.
-        TopologyError: If an axis does not exist.
-        ExchangeError: If the ``all_reduce`` fails or the calls of two ranks do not match.
+        TopologyError: If an axis doesn't exist.
+        ExchangeError: If the ``all_reduce`` fails or the calls don't match across ranks.
 
     Example:
         >>> def program(adapter):
@@ -88,8 +90,8 @@ def global_mean(
 
 
 def _zero_masked_rows(x: Tensor, mask: Tensor) -> Tensor:
-    """Return one row for each element of the mask, with zeros where the mask is ``False``."""
-    # x[mask] would make the host wait for the device, and x * mask would keep a NaN.
+    """Flatten ``x`` to one row per mask element, zeroing the rows where the mask is ``False``."""
+    # x[mask] would cause a host sync, and x * mask wouldn't remove NaNs.
     feature_dims = (1,) * (x.dim() - mask.dim())
     is_counted = mask.reshape(*mask.shape, *feature_dims)
     return torch.where(is_counted, x, 0).flatten(0, mask.dim() - 1)

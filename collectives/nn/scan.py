@@ -29,8 +29,8 @@ def scan_states(decay: Tensor, state: Tensor, exchange: Exchange, *, axis: Axis 
     periodic. Inputs in fp16 and bf16 are combined in float32 and rounded once.
 
     Every rank must call this with the same shapes. Gradients flow to ``decay`` and ``state`` on the
-    preceding ranks. Call ``join`` on the loss if a rank might not use the result. If a rank's
-    shard is empty, pass ones as ``decay`` and zeros as ``state``.
+    preceding ranks. If any rank might not use the result, call ``join`` on the loss. If a rank's
+    shard is empty, pass ones for ``decay`` and zeros for ``state``.
 
     Args:
         decay: The product of the decays over this rank's shard. Must be broadcastable with
@@ -40,11 +40,11 @@ def scan_states(decay: Tensor, state: Tensor, exchange: Exchange, *, axis: Axis 
         axis: The mesh axis that the sequence is sharded along. Optional if there is only one.
 
     Returns:
-        The state before the first position of this rank's shard, which is zero on the first rank.
+        The state just before this rank's shard begins. On the first rank, this is zero.
 
     Raises:
         TopologyError: If the axis does not exist.
-        ExchangeError: If communication fails or the calls of two ranks do not match.
+        ExchangeError: If communication fails or the calls don't match across ranks.
 
     Example:
         >>> def program(adapter):
@@ -65,8 +65,8 @@ def scan_states(decay: Tensor, state: Tensor, exchange: Exchange, *, axis: Axis 
     decay = upcast(decay)
     state = upcast(state)
     initial = upcast(initial)
-    # Loop invariant: the preceding `distance - 1` shards map a state h to `gain * h + initial`.
-    # Rank 7, for example, receives the effect of shard 6, then of 4 and 5, and then of 0 to 3.
+    # Loop invariant: the preceding `distance - 1` shards map a state h to `gain * h + initial`. For
+    # example, rank 7 receives the effect of shard 6, then shards 4 and 5, then shards 0 to 3.
     gain = torch.ones_like(decay)
     distance = 1
     while distance < len(ranks):
@@ -84,7 +84,7 @@ def scan_states(decay: Tensor, state: Tensor, exchange: Exchange, *, axis: Axis 
             arguments=with_dtypes(arguments, inputs),
             ranks=axis_ranks(group),
         )
-        # Appending this rank's shard gives the gain and the state of `distance` shards.
+        # Append this rank's shard to get the combined gain and state for `distance` shards.
         outgoing = (decay * gain, decay * initial + state)
         ((source_gain, source_state),) = send_trees(exchange, plan, [outgoing])
         if source is None:

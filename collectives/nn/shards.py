@@ -15,29 +15,32 @@ if TYPE_CHECKING:
 
 
 def local_shard(parameter: Tensor) -> Tensor:
-    """Return this rank's slice of a ``DTensor`` parameter, and average its gradient as FSDP2 does.
+    """Return this rank's shard of a ``DTensor`` parameter, averaging its gradient like FSDP2 does.
 
     Use this for experts or class shards that are too large for :func:`~collectives.rank_local`.
-    As a ``DTensor``, they are clipped, saved and resharded by torch itself. A plain tensor is
-    returned as it is, so the same model runs in one process.
+    Because the parameter is a ``DTensor``, PyTorch takes care of gradient clipping, saving and
+    resharding. Plain tensors are returned unchanged, so the same model also runs in a single
+    process.
 
-    The parameter gets the gradient of the **mean of the losses** of all ranks in its mesh. With a
-    bare ``parameter.to_local()``, the gradient would be too large, and copies would drift apart.
-    If the mesh has ``Replicate()`` dimensions, the backward pass all-reduces along them, once for
-    each call.
+    The parameter gets the gradient of the **mean loss** across all ranks in its mesh. If you called
+    ``parameter.to_local()`` directly, the gradient would be too large and the replicas would drift
+    apart. If the parameter has ``Replicate()`` placements, the backward pass all-reduces along
+    those mesh dimensions, once per call.
 
-    Call this in every forward pass, and compute with the result on **every rank**, even if there
-    are no rows or the slice is empty. Otherwise, that rank has no gradient, and the others wait for
-    it in torch's collectives. Under ``torch.no_grad()``, you can initialize the result in place.
+    Call this in every forward pass, and use the result on **every rank**, even if the rank's batch
+    or shard is empty. Otherwise, that rank won't get a gradient, and the other ranks will hang
+    waiting for it in PyTorch's collectives. Under ``torch.no_grad()``, you can initialize the
+    result in place.
 
     Args:
-        parameter: A ``DTensor`` with ``Shard`` and ``Replicate`` placements, or a plain tensor.
-            FSDP2 must not manage it, so pass it to ``fully_shard(ignored_params=...)`` if it
-            belongs to a sharded module.
+        parameter: A ``DTensor`` with ``Shard`` and ``Replicate`` placements, or a plain tensor. It
+            must not be managed by FSDP2, so if it belongs to a sharded module, pass it to
+            ``fully_shard(ignored_params=...)``.
 
     Returns:
-        A plain tensor that shares the parameter's memory. Slices are those of ``torch.chunk``.
-        With ``Shard(0)``, four ranks get 2, 2, 1 and 0 rows of a parameter of shape ``(5, ...)``.
+        A plain tensor that shares memory with the parameter. Shards are split the same way as in
+        ``torch.chunk``. For example, with ``Shard(0)`` and a parameter of shape ``(5, ...)``, four
+        ranks get 2, 2, 1 and 0 rows.
 
     Raises:
         ArgumentError: If a placement is ``Partial``.
@@ -63,7 +66,7 @@ def local_shard(parameter: Tensor) -> Tensor:
             f"local_shard: expected Shard or Replicate placements, got {placements};"
             " call redistribute() first"
         )
-    # Each copy computes one term of the gradient. The backward pass of redistribute() adds them up.
+    # Each replica computes a partial gradient, and the backward of redistribute() sums them.
     grad_placements = [Partial() if x.is_replicate() else x for x in placements]
     local = sharded.redistribute(mesh, placements).to_local(grad_placements=grad_placements)
     if local.requires_grad and torch.is_grad_enabled():

@@ -19,14 +19,14 @@ from ._exact import find_tensors
 
 
 class SplitBatch(NamedTuple):
-    """The size of the full batch, and a list of the full batch followed by each rank's batch."""
+    """The full batch size, and a list containing the full batch followed by each rank's batch."""
 
     batch_size: int
     batches: list[Any]
 
 
 def split_batch(batch: Any, size: int) -> SplitBatch:
-    """Split a batch, or a loader's first batch, without changing the random states."""
+    """Split a batch, or a dataloader's first batch, without changing the global RNG states."""
     states = random_states()
     try:
         return _split(_loader_of(batch) if is_datamodule(batch) else batch, size)
@@ -43,12 +43,12 @@ def is_datamodule(batch: object) -> bool:
 
 
 def random_states() -> bytes:
-    """Return the states of all global generators, in a form that can be compared."""
+    """Return the states of all global RNGs, serialized so that they can be compared."""
     return pickle.dumps((random.getstate(), np.random.get_state(), torch.get_rng_state().numpy()))
 
 
 def _loader_of(datamodule: Any) -> Any:
-    datamodule = copy(datamodule)  # The Trainer of each rank sets the original up.
+    datamodule = copy(datamodule)  # Use a copy, since each rank's Trainer will set up the original.
     try:
         datamodule.prepare_data()
         datamodule.setup("fit")
@@ -105,7 +105,8 @@ def _split_loader(loader: DataLoader[Any], size: int) -> SplitBatch:
     )
     if is_repeatable and random_states() == before:
         return SplitBatch(batch_size, batches)
-    return _split(again, size)  # Each call masks or augments the samples differently.
+    # The collate function is random (e.g. it masks or augments), so split a collated batch instead.
+    return _split(again, size)
 
 
 def _split_samples(samples: Any, size: int) -> SplitBatch:
@@ -120,7 +121,8 @@ def _split_samples(samples: Any, size: int) -> SplitBatch:
 
 def _has_samples(node: object) -> bool:
     if isinstance(node, list) and node and all(isinstance(item, list) for item in node):
-        return all(isinstance(x, int) for item in node for x in item)  # These are rows of tokens.
+        # One list of token IDs per sample.
+        return all(isinstance(x, int) for item in node for x in item)
     if isinstance(node, list | tuple):
         kinds = str if isinstance(node, tuple) else str | int | float
         return bool(node) and all(isinstance(item, kinds) for item in node)

@@ -1,20 +1,21 @@
 """Uses finite differences to find gradients that are dropped between ranks.
 
-Comparing with a single process can't reveal this bug if the gather drops its gradient there too.
-But plain finite differences would also report every ``detach()`` within a rank. So while we shift
-the parameters, *detached* values (those that enter the autograd graph without requiring grad) are
-*frozen* at their values from the first pass, unless they depend on another rank's parameters::
+Comparing against a single process can't reveal this bug if the gather also drops its gradient
+there. Plain finite differences can, but they would also flag every ``detach()`` within a rank. So
+while we shift the parameters, we *freeze* the *detached* values (values that enter the autograd
+graph without requiring grad) at what they were in the first pass, unless they depend on another
+rank's parameters::
 
     probe(features.detach())                frozen: the numerical gradient agrees with autograd
     queries @ all_gather(keys.detach()).T   not frozen: it shows what autograd misses
 
-A rank's local samples may also come back to it, e.g. from experts, without depending on another
-rank's parameters. These must not be frozen either. To reveal them, a rank slightly perturbs
-everything it sends while it looks for the detached values that depend on other ranks.
+A rank's own samples may also come back to it (e.g. from experts) without depending on another
+rank's parameters. These must not be frozen either. To detect them, each rank slightly perturbs
+everything it sends while it's looking for detached values that depend on other ranks.
 
-One pass records the detached values. One pass per rank then finds those that depend on that rank,
-and three passes shift all parameters at once. If the numerical gradient disagrees with autograd,
-bisection finds some of the parameters responsible.
+The first pass records the detached values. Next, one pass per rank finds the values that depend on
+that rank. Finally, three passes shift all parameters together. If the numerical gradient disagrees
+with autograd, we bisect to find some of the parameters responsible.
 """
 
 from __future__ import annotations
@@ -36,12 +37,14 @@ from ._exact import InconclusiveError, is_in_place
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-_STEP = 1e-10  # This is small enough to miss the kinks of a ReLU, and large enough for float64.
-_COARSE = 1e5  # This many steps outweigh float32, and the rounding of a distance near 0.
-_DIRECTIONS = 3  # With fewer, a single factor would often fit by chance.
+_STEP = 1e-10  # Small enough to avoid crossing a ReLU's kink, but large enough for float64.
+# Multiplier for a coarser step that's large enough to survive float32 rounding, as well as the
+# rounding error in distances near 0.
+_COARSE = 1e5
+_DIRECTIONS = 3  # With fewer, random errors would often look like a constant factor.
 _TOLERANCE = 0.005
 _MAX_NAMES = 3
-# These operators of torch.distributed move the values of their first or their second argument.
+# The torch.distributed operators that send their first or second argument, respectively.
 _SENDS_FIRST = re.compile("c10d::send|_c10d_functional::all_(to_all|gather)")
 _SENDS_SECOND = re.compile("c10d::_?(alltoall|allgather)")
 
@@ -50,7 +53,7 @@ Derivatives = tuple[Tensor, Tensor]  # Analytical and numerical, along random di
 
 
 def finite_differences_error(problem: str, hint: str) -> InconclusiveError:
-    """Return the error for a step to which finite differences do not apply."""
+    """Return the error to raise when a step can't be checked with finite differences."""
     return InconclusiveError(
         f"whether gathers send gradients back, because {problem}; {hint}, or skip that question"
         " with stops_gradients=True"
@@ -71,7 +74,7 @@ class FreezeDetachedMode(TorchDispatchMode):
         self._unfrozen: set[object] = set()
 
     def begin_pass(self, *, unfreezes: bool) -> None:
-        """With ``unfreezes``, a value that changes in this pass is never frozen again."""
+        """Start a pass. With ``unfreezes``, values that change during it are never frozen again."""
         self._unfreezes = unfreezes
         self._numbers = count()
 
@@ -79,21 +82,22 @@ class FreezeDetachedMode(TorchDispatchMode):
         tensors = [x for x in pytree.tree_leaves(args) if isinstance(x, Tensor)]
         for x in tensors:
             if isinstance(x, nn.Parameter) and x not in self._trainable:
-                # A teacher must not follow its student.
+                # Pin untrained parameters, so that a teacher doesn't track its shifted student.
                 x.data.copy_(self._freeze(x.data, may_unfreeze=False))
         if self._unfreezes and _SENDS_FIRST.match(op.name()):
             args = (_perturb(args[0]), *args[1:])
         if self._unfreezes and _SENDS_SECOND.match(op.name()):
             args = (args[0], _perturb(args[1]), *args[2:])
         is_recorded = torch.is_grad_enabled() and any(x.requires_grad for x in tensors)
-        # A second derivative accounts for the statistics that a backward operator is given.
+        # Don't freeze the inputs to backward operators. Their second derivatives already account
+        # for the saved statistics that are passed in.
         if is_recorded and op.namespace == "aten" and "backward" not in op.name():
             first = int(is_in_place(op))
             args = args[:first] + pytree.tree_map_only((Tensor, float), self._input, args[first:])
         return op(*args, **kwargs)
 
     def _input(self, x: Tensor | float) -> Tensor | float:
-        if isinstance(x, float):  # A float may be the item() of a tensor.
+        if isinstance(x, float):  # The float may have come from a tensor's item().
             return self._freeze(torch.tensor(x)).item()
         return x if x.requires_grad or x.layout != torch.strided else self._freeze(x)
 
@@ -112,20 +116,21 @@ _create_request = Request.__init__
 
 
 def _create_perturbed_request(request: Request, call: Any, tensors: Any, *others: Any) -> None:
-    """Perturb an exchange, whose transports bypass the operators of torch.distributed."""
+    """Perturb an exchange's outgoing tensors, which bypass torch.distributed's operators."""
     _create_request(request, call, _perturb(tensors), *others)
 
 
 class FiniteDifferences:
-    """Compares a step's gradients with the numerical gradients of the ranks' mean loss.
+    """Compares a step's gradients with numerical gradients of the mean loss across ranks.
 
     Args:
-        model: The model of this rank.
-        evaluate: Repeats the step with shifted parameters and under a mode, and returns the loss.
-        loss: This rank's loss in the step itself.
+        model: This rank's model.
+        evaluate: Reruns the step with shifted parameters under the given dispatch mode, and returns
+            the loss.
+        loss: This rank's loss from the original step.
         gradients: The gradients to check.
         shards: The shard index of each rank-local parameter. Replicas get identical shifts.
-        may_round: Whether the step may round a small shift away.
+        may_round: Whether a small shift might be lost to rounding during the step.
     """
 
     def __init__(
@@ -151,17 +156,19 @@ class FiniteDifferences:
         norms = _merge({name: x.norm().item() for name, x in gradients.items()})
         largest = max(norms.values()) or 1.0
         self._change = _STEP * max(largest, *gather(abs(loss)))
-        # Each tensor changes the loss by about as much, so that none hides behind another.
+        # Scale the shifts so that each tensor changes the loss by about the same amount. Otherwise,
+        # one tensor could mask an error in another.
         self._lengths = {
             name: self._change / (max(norm, largest / 100) if norm else largest / 1000)
             for name, norm in norms.items()
         }
 
     def unfreeze_cross_rank_values(self) -> bool:
-        """Shift one rank at a time, and return whether another rank's loss may change with it.
+        """Shift one rank's parameters at a time to unfreeze the values that depend on other ranks.
 
-        A single process can't tell which detached values would come from other ranks, so it
-        unfreezes every value that depends on the parameters.
+        Returns whether one rank's parameters might affect another rank's loss. A single process
+        can't tell which detached values would come from other ranks, so it unfreezes every value
+        that depends on the parameters.
         """
         is_coupled = False
         for source in range(dist.get_world_size()):
@@ -172,7 +179,9 @@ class FiniteDifferences:
             )
             loss = self._loss_with(shifts, unfreezes=watches)
             is_coupled |= watches and loss != self._loss
-            is_coupled |= is_source and loss == self._loss  # A step function hides the answer.
+            # If our own loss didn't change, it may be a step function, so we can't rule out
+            # coupling.
+            is_coupled |= is_source and loss == self._loss
         return any(gather(is_coupled))
 
     def find_wrong_derivatives(self) -> dict[str, Derivatives]:
@@ -197,11 +206,11 @@ class FiniteDifferences:
             derivatives = self._measure(half, scale)
             if (
                 self._distance(*derivatives) > _TOLERANCE / 4
-            ):  # Several tensors may share the error.
+            ):  # The error may be spread across multiple tensors.
                 yield from self._bisect(half, scale) if len(half) > 1 else [(half[0], derivatives)]
 
     def _distance(self, derivatives: Tensor, others: Tensor) -> float:
-        # The median ignores a direction that crosses a kink.
+        # Use the median, so that one direction that crosses a kink doesn't affect the result.
         return float((derivatives - others).abs().median() / self._change)
 
     def _measure(self, names: list[str], scale: float) -> Derivatives:
@@ -232,13 +241,13 @@ class FiniteDifferences:
                 shift = torch.empty_like(self._gradients[name]).uniform_(-2, 2)
                 owner = self._model.get_submodule(name.rpartition(".")[0])
                 if isinstance(owner, nn.Embedding) and owner.padding_idx is not None:
-                    shift[owner.padding_idx] = 0  # torch drops the gradient of this row.
+                    shift[owner.padding_idx] = 0  # PyTorch doesn't compute a gradient for this row.
                 shifts[name] = shift.mul_(scale * length)
         return shifts
 
 
 def gather(value: object) -> list[Any]:
-    """Return the value of each rank."""
+    """Gather a value from every rank."""
     values = [None] * dist.get_world_size()
     dist.all_gather_object(values, value)
     return values
@@ -250,7 +259,8 @@ def _perturb(x: Any) -> Any:
         return list(map(_perturb, x))
     if type(x) is not Tensor or not x.is_floating_point():
         return x
-    return x + _STEP * x.frac().nan_to_num()  # Whole numbers may be labels or sizes.
+    # Leave integers alone, since they may be labels or sizes.
+    return x + _STEP * x.frac().nan_to_num()
 
 
 def _merge(local: dict[Any, Any]) -> dict[Any, Any]:

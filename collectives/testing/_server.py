@@ -1,8 +1,9 @@
 """Starts a fork server for one ``gradcheck`` call, so its ranks don't have to import torch.
 
-The caller itself cannot be forked safely, since it may have threads or have used CUDA. The fork
-server of :mod:`multiprocessing` belongs to the user, and lives as long as the program. Python has
-no public way to start a second server, so this file loads its own copies of two modules.
+It isn't safe to fork the calling process, since it may have started threads or used CUDA. We also
+can't use the standard :mod:`multiprocessing` fork server, which belongs to the user and lives until
+the program exits. Python has no public way to start a second server, so we load our own copies of
+the two modules that implement it.
 """
 
 import multiprocessing
@@ -28,14 +29,15 @@ def process_factory(start_method: str | None) -> Iterator[Any]:
     launcher = _load_copy("multiprocessing.popen_forkserver")
     launcher.forkserver = _load_copy("multiprocessing.forkserver")
     server = launcher.forkserver._forkserver  # private multiprocessing API
-    # These imports leave CUDA alone. The user's modules may initialize CUDA, so each rank imports
-    # them after the fork.
+    # These imports don't initialize CUDA, so they're safe to preload. The user's modules might, so
+    # each rank imports those after the fork.
     lightning = sys.modules.keys() & {"lightning", "pytorch_lightning"}
     server.set_forkserver_preload([DYNAMO_MODULE, *lightning])
 
     def create(**options: Any) -> Any:
         process = context.Process(**options)
-        twin = context.Process(**options)  # The server cannot receive an object with a lambda.
+        # The lambda below makes `process` unpicklable, so we send the server an identical twin.
+        twin = context.Process(**options)
         process._Popen = lambda _: launcher.Popen(twin)  # private multiprocessing API
         return process
 
@@ -44,13 +46,13 @@ def process_factory(start_method: str | None) -> Iterator[Any]:
         # The server would otherwise import from the working directory instead of from sys.path.
         with patch.dict(os.environ, PYTHONPATH=path, PYTHONSAFEPATH="1"):
             server.ensure_running()
-    except OSError:  # The path of the temporary directory may be too long for a socket.
+    except OSError:  # The temporary directory's path may be too long for a socket address.
         yield context.Process
         return
     try:
         yield create
     finally:
-        # Left to itself, the server would wait for the children of a rank.
+        # Kill the server, or it would wait for any child processes that a rank started.
         os.kill(server._forkserver_pid, signal.SIGKILL)  # private multiprocessing API
         server._stop()  # private multiprocessing API
 

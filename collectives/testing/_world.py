@@ -1,8 +1,8 @@
-"""Runs many ranks in one process, as threads that take turns.
+"""Runs many ranks in a single process, as threads that take turns.
 
-A rank runs until it blocks on a message, and then the next rank runs. A deadlock is therefore
-detected exactly, without a timeout. An envelope is buffered. As on gloo and NCCL, any other send
-reads its tensor and completes only when the matching receive has been posted.
+Each rank runs until it blocks on a message, and then the next rank runs. This lets us detect
+deadlocks reliably, without a timeout. Envelopes are buffered. Other sends behave as they do on gloo
+and NCCL: they only read their tensor and complete once the matching receive is posted.
 
 Only one thread runs at a time, so nothing here needs a lock.
 """
@@ -36,18 +36,19 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-# Python's recursion limits assume the stack of Linux's main thread. With a smaller one, deep
-# recursion segfaults instead of raising an error. Only the pages that a rank touches take memory.
+# Python's recursion limits assume a stack as large as the main thread's on Linux. With a smaller
+# stack, deep recursion segfaults instead of raising an error. The stack only uses memory for the
+# pages that a rank actually touches.
 _STACK_BYTES = 8 * 1024 * 1024
 _LINES_SHOWN = 8
 _HINT = "Make the same calls in the same order on all ranks."
 
 
 class Traffic(NamedTuple):
-    """The payloads from one rank to another.
+    """The payload traffic from one rank to another.
 
     Args:
-        messages: The number of delivered messages. An envelope counts if it contains a payload.
+        messages: The number of messages delivered. Envelopes only count if they contain a payload.
         bytes: The total size of the payloads.
     """
 
@@ -61,7 +62,7 @@ class RankExit(SystemExit):
 
 @dataclass(slots=True, eq=False)
 class _PostedMessage:
-    """A send or receive posted by ``rank``. It is an envelope if it has no tensor."""
+    """A send or receive posted by ``rank``. If ``tensor`` is ``None``, it's an envelope."""
 
     rank: int
     peer: int
@@ -104,7 +105,7 @@ class World:
 
     Args:
         size: The number of ranks.
-        seed: Seeds a random schedule. By default, ranks run in round-robin order.
+        seed: The seed for a random schedule. By default, ranks run in round-robin order.
         buffered: Whether all sends are copied and complete immediately.
     """
 
@@ -115,8 +116,8 @@ class World:
         self.traffic: dict[tuple[int, int], Traffic] = {}
         self._random = None if seed is None else random.Random(seed)
         self._buffered = buffered
-        # The messages that have no counterpart yet, by (source, destination, is_envelope). Each
-        # queue holds either sends or receives, since a send and a receive would have matched.
+        # Unmatched messages, keyed by (source, destination, is_envelope). A queue contains either
+        # only sends or only receives, since a send and a receive would have been matched.
         self._posted: dict[tuple[int, int, bool], deque[_PostedMessage]] = {}
         self._progress = [_RankProgress() for _ in range(size)]
 
@@ -124,15 +125,15 @@ class World:
         self._turns: list[SimpleQueue[None]] = [SimpleQueue() for _ in range(size)]
         self._paused: SimpleQueue[None] = SimpleQueue()
         self._ready = deque(range(size))  # The ranks that can run.
-        self._waiting: dict[int, Sequence[_PostedMessage]] = {}  # What each blocked rank waits for.
-        self._running = 0  # The rank that has the turn.
+        self._waiting: dict[int, Sequence[_PostedMessage]] = {}  # Blocked rank -> awaited messages.
+        self._running = 0  # The rank whose turn it is.
         self._initial_mode_flags = dispatch_mode_flags()
 
         self._error: _SharedError | None = None
-        self._failure: BaseException | None = None  # The first exception that escaped a program.
+        self._failure: BaseException | None = None  # The first uncaught exception on any rank.
 
     def run(self, program: Callable[[SimulatedTransport], T]) -> list[T]:
-        """Run ``program`` on every rank, and return the results in rank order.
+        """Run ``program`` on every rank and return the results in rank order.
 
         Raises:
             ExchangeMismatch: The ranks deadlocked, or a message was never matched.
@@ -167,7 +168,7 @@ class World:
         return [results[rank] for rank in range(self.size)]
 
     def post(self, rank: int, messages: Sequence[_PostedMessage], exchange: object) -> None:
-        """Post sends and receives of one exchange on ``rank``.
+        """Post one exchange's sends and receives on ``rank``.
 
         Raises:
             ExchangeError: A send and its receive are incompatible, or the simulation has failed.
@@ -184,7 +185,7 @@ class World:
             self._match(message)
 
     def count(self, source: int, destination: int, nbytes: int) -> None:
-        """Add a message to the traffic."""
+        """Record a message in the traffic statistics."""
         edge = (source, destination)
         messages, total_bytes = self.traffic.get(edge, (0, 0))
         self.traffic[edge] = Traffic(messages=messages + 1, bytes=total_bytes + nbytes)
@@ -199,7 +200,7 @@ class World:
             self._check(rank)
             self._waiting[rank] = messages
             self._pause(rank)
-        if not _all_done(messages):  # Only an error wakes a rank before its messages are done.
+        if not _all_done(messages):  # If we woke up before delivery, there must have been an error.
             self._check(rank)
 
     def fail_everywhere(self, kind: type[Exception], text: str) -> None:
@@ -212,7 +213,7 @@ class World:
     # ---- messages --------------------------------------------------------------------------------
 
     def _match(self, message: _PostedMessage) -> None:
-        """Deliver the message if its counterpart has been posted, and queue it otherwise."""
+        """Deliver the message if the matching send or receive is posted. Otherwise, queue it."""
         is_envelope = message.tensor is None
         if message.receive:
             route = (message.peer, message.rank, is_envelope)
@@ -284,7 +285,7 @@ class World:
     # ---- scheduling ------------------------------------------------------------------------------
 
     def _run_threads(self, main: Callable[[int], None]) -> None:
-        """Run ``main(rank)`` on one thread per rank, and join all threads."""
+        """Run ``main(rank)`` on one thread per rank, then join all the threads."""
         threads: list[threading.Thread] = []
         # Each thread gets its own intra-op pool, so divide the cores among the ranks.
         cores = torch.get_num_threads()
@@ -301,13 +302,13 @@ class World:
             finally:
                 threading.stack_size(previous_stack_size)
             self._schedule()
-        except BaseException:  # Ctrl-C reaches only this thread, so pass it on to the running rank.
+        except BaseException:  # Only this thread gets Ctrl-C, so forward it to the running rank.
             if self._running < len(threads):
                 _stop_thread(threads[self._running])
             raise
         finally:
             self.stopping = True
-            # The running rank ends first, so that two ranks never run at once.
+            # Stop the running rank first, so that two ranks never run at the same time.
             ranks = list(range(len(threads)))
             ranks.sort(key=lambda rank: rank != self._running)
             for rank in ranks:
@@ -317,7 +318,7 @@ class World:
             torch.set_num_threads(cores)
 
     def _schedule(self) -> None:
-        """Give the turn to one ready rank after the other, until all have ended."""
+        """Run the ready ranks one at a time until they've all finished."""
         while (self._ready or self._waiting) and not self.stopping:
             if not self._ready:
                 self.fail_everywhere(ExchangeMismatch, self._explain_deadlock())
@@ -335,8 +336,8 @@ class World:
                 return self._paused.get(timeout=0.5)
 
     def _pause(self, rank: int) -> None:
-        # The ranks leave their dispatch modes in any order, so each needs flags of its own. One
-        # that stayed set would keep torch 2.9 from compiling anything afterward.
+        # The ranks can exit their dispatch modes in any order, so each needs its own copy of these
+        # global flags. In torch 2.9, a flag that's left set would disable all later compilation.
         own_flags = dispatch_mode_flags()
         set_dispatch_mode_flags(self._initial_mode_flags)
         try:
@@ -359,7 +360,7 @@ class World:
             self.stopping = True
 
     def _check(self, rank: int) -> None:
-        """Raise if the simulation has ended or failed."""
+        """Raise if the simulation has finished or failed."""
         if self.finished:
             raise rank_error(
                 RankAndSize(rank=rank, size=self.size),
@@ -423,7 +424,7 @@ class SimulatedTransport:
         return True
 
     def may_verify_late(self) -> bool:
-        """Return ``False``, so that a simulation finds the programs that would hang on GPUs."""
+        """Return ``False``, so that simulations catch programs that would hang on GPUs."""
         return False
 
     def waiting_order(self, peers: Sequence[int]) -> list[int]:
@@ -449,9 +450,9 @@ class SimulatedTransport:
 
 
 class SimulatedWork:
-    """The handle to the messages of one simulated exchange."""
+    """A handle to one simulated exchange's messages."""
 
-    peer = None  # No watchdog needs to know.
+    peer = None  # Simulations have no watchdog that would need this.
 
     def __init__(self, world: World, rank: int, messages: Sequence[_PostedMessage]) -> None:
         self._world = world
@@ -483,14 +484,14 @@ def _stop_thread(thread: threading.Thread) -> None:
 
 
 def _diagnose_waits(awaited: Sequence[_PostedMessage]) -> list[Diagnosis]:
-    """Compare the exchange of each waiting rank with its peer's. Return problems and hints."""
+    """Compare each waiting rank's exchange with its peer's, and return any problems and hints."""
     awaited_by_rank = {message.rank: message for message in awaited}
     diagnoses = []
     for ours in awaited:
         theirs = awaited_by_rank.get(ours.peer)
         if theirs is None:
             continue
-        # If two ranks wait for each other, only the lower one compares.
+        # If two ranks are waiting for each other, only do the comparison for the lower rank.
         is_mutual = theirs.peer == ours.rank
         if is_mutual and ours.rank >= theirs.rank:
             continue
@@ -511,7 +512,7 @@ def _hint_for_missing_rank(label: object) -> str:
 
 
 def _report(what: str, items: Sequence[object], hint: str) -> str:
-    """Return an error message with one line for each of the first items."""
+    """Format an error message with one line per item, showing only the first few."""
     lines = [f"simulate: {what}"]
     lines += map(str, items[:_LINES_SHOWN])
     omitted = len(items) - _LINES_SHOWN

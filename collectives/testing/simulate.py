@@ -1,4 +1,4 @@
-"""Run a distributed program in one process, without a launcher or a process group."""
+"""Runs a distributed program in a single process, without a launcher or process group."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ T = TypeVar("T")
 
 @dataclass(frozen=True)
 class SimulatedAdapter(Adapter):
-    """The adapter of one simulated rank. Pass it to ``Exchange``."""
+    """The adapter for one simulated rank. Pass it to ``Exchange``."""
 
     transport: SimulatedTransport
 
     def context(self) -> Context:
-        """Return the context of this rank. All simulated ranks use the CPU of one host."""
+        """Return this rank's context. All simulated ranks run on the CPU of a single node."""
         return SimulatedContext(
             rank=self.transport.rank,
             size=self.transport.size,
@@ -43,7 +43,7 @@ class SimulatedAdapter(Adapter):
         )
 
     def adopt(self, local_state: Any) -> None:
-        """Prepare a model with rank-local parameters for a plain training loop."""
+        """Prepare a model with rank-local parameters for a custom training loop."""
         local_state.prepare()
 
 
@@ -52,16 +52,16 @@ class Simulation:
 
     Deadlocks and mismatched messages are detected immediately, without a timeout, and raise
     :class:`~collectives.errors.ExchangeMismatch` on every rank. If a rank raises any other
-    exception, the remaining ranks are stopped. For ``collectives.functional``, the simulated ranks
-    are the default group.
+    exception, the remaining ranks are stopped. ``collectives.functional`` treats the simulated
+    ranks as the default group.
 
-    The ranks share process-wide state, such as the default dtype and the global random generator,
-    so give each rank its own ``torch.Generator``. They inherit the caller's grad mode but no other
-    thread-local state, such as autocast. Ranks must not wait for each other with locks.
+    The ranks share process-wide state, such as the default dtype and the global RNG, so give each
+    rank its own ``torch.Generator``. They inherit the caller's grad mode, but not other
+    thread-local state such as autocast. Don't use locks to make ranks wait for each other.
 
     Args:
         world_size: The number of ranks, up to a few thousand.
-        seed: The seed of a reproducible random schedule. By default, ranks run round-robin.
+        seed: The seed for a reproducible random schedule. By default, ranks run round-robin.
         buffered: Whether sends copy their data and complete immediately. Programs that rely on
             this can deadlock on gloo and NCCL.
 
@@ -120,7 +120,7 @@ def simulate(
 ) -> list[T]:
     """Run ``fn(adapter, *args)`` on ``world_size`` ranks inside this process.
 
-    See :class:`Simulation` for the arguments, results and errors.
+    See :class:`Simulation` for the arguments, return value and errors.
 
     Example:
         >>> simulate(3, lambda adapter, factor: factor * adapter.rank, 10)
