@@ -90,7 +90,7 @@ def leaves(value: object) -> Iterator[object]:
 
 
 def random_like(tensors: Sequence[Tensor], seed: int) -> list[Tensor]:
-    """Return Gaussian noise like each tensor, sampled on the CPU so it's the same on any device."""
+    """Like ``randn_like`` for each tensor, but sampled on the CPU so that all devices agree."""
     generator = torch.Generator().manual_seed(seed)
     results = []
     for tensor in tensors:

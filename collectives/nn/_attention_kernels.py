@@ -35,7 +35,8 @@ if TYPE_CHECKING:
 
 _QUERY_CHUNK = 128  # The unfused kernel materializes the scores of this many queries at a time.
 _LSE_ALIGNMENT = 32  # CUDA's memory-efficient kernel pads lse to a multiple of this length.
-_FLASH_ALIGNMENT = 8  # Flash needs head_dim to be a multiple of this, and only SDPA pads it.
+# The flash operator requires head_dim to be a multiple of this. Unlike SDPA, it doesn't pad.
+_FLASH_ALIGNMENT = 8
 
 
 class Kernel(NamedTuple):
@@ -500,7 +501,10 @@ def _passes_check(
     key: Tensor,
     value: Tensor,
 ) -> bool:
-    """Self-check a kernel for inputs like these, running ``compare`` with and without causality."""
+    """Return whether a kernel passes its self-check for inputs like these.
+
+    ``compare`` is called twice, with and without a causal mask.
+    """
     is_grouped = key.size(1) != query.size(1)
     config = _CheckConfig(
         device=query.device,

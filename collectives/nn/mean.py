@@ -55,8 +55,8 @@ def global_mean(
 
     Returns:
         A tensor of shape ``features`` with the same dtype as ``x``, or float32 if ``x`` is an
-        integer or boolean tensor. **If there are no rows to average on any rank, the result is
-        zero,** whereas ``torch.mean`` would return NaN.
+        integer or boolean tensor. **If no rank has any rows to average, the result is zero,**
+        whereas ``torch.mean`` would return NaN.
 
     Raises:
         ArgumentError: If ``x`` is a scalar, or ``mask`` has the wrong dtype, shape or device.

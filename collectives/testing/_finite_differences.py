@@ -259,7 +259,7 @@ def _perturb(x: Any) -> Any:
         return list(map(_perturb, x))
     if type(x) is not Tensor or not x.is_floating_point():
         return x
-    # Leave integers alone, since they may be labels or sizes.
+    # Whole numbers stay unchanged, since they may be labels or sizes.
     return x + _STEP * x.frac().nan_to_num()
 
 
