@@ -1,8 +1,8 @@
 """Splits an attention mask into tiles that fused kernels can compute without an explicit mask.
 
 A causal or sliding-window mask is a band around the diagonal, and document boundaries cut that band
-into pieces. We cover each piece with full rectangles, plus square triangular tiles along its two
-edges. Masked-out regions don't get a tile. Everything here runs on the host.
+into pieces. We cover each piece with full rectangles, plus triangles (half-masked square tiles)
+along its two edges. Masked-out regions don't get a tile. Everything here runs on the host.
 
 For example, take 8 tokens on 2 ranks in zigzag order, with a causal mask. Rank 0 has tokens 0, 1, 6
 and 7. Its queries need one triangle for its own keys and one rectangle for rank 1's keys::
