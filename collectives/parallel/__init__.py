@@ -10,28 +10,29 @@ For a CNN with large images or fields, replace the second line::
 
     model = domain_parallel(model, exchange, dims={2: "ring"})
 
-The ranks that split a sample load the same batch, and each computes one shard of it. The model
-keeps its code, its parameters and its ``state_dict``, and :func:`remove_parallelism` undoes the
-conversion. Under a Trainer of transformers or TRL, use :class:`HFTrainerAdapter`.
+The ranks that split a sample all load the same batch, and each one computes its own shard. The
+model's code, parameters and ``state_dict`` don't change, and you can undo the conversion with
+:func:`remove_parallelism`. With a transformers or TRL Trainer, use :class:`HFTrainerAdapter`.
 
-Inside the model, an activation is a :class:`ShardedTensor`. It has the shape of the full tensor,
-but stores only this rank's shard. :func:`shard` and :func:`from_local` create one, and
-:func:`full_tensor` and :func:`to_local` return plain tensors. :func:`local_map` runs a custom
-kernel on the shards, and :func:`set_gather_debug_mode` finds operations that gather them.
+Inside the model, activations are :class:`ShardedTensor` objects, which have the shape of the full
+tensor but only store this rank's shard. You can create one with :func:`shard` or
+:func:`from_local`, and get a plain tensor back with :func:`full_tensor` or :func:`to_local`. Use
+:func:`local_map` to run a custom kernel on the shards, and :func:`set_gather_debug_mode` to find
+operations that gather the full tensor.
 
 .. warning::
-    This package is experimental until real GPUs have run it. So far, it has been tested on CPUs
-    and on emulated GPUs only. Its interface may change between releases.
+    This package is experimental because it hasn't run on real GPUs yet. So far, it has only been
+    tested on CPUs and emulated GPUs. Its interface may change between releases.
 """
 
-# The docstring is part of the public reference, so the package map is here:
+# This package map is a comment because the docstring above appears in the public API reference.
 #
 # - context          implements context_parallel.
 # - domain           implements domain_parallel.
 # - distribute       converts between plain and sharded tensors.
 # - hf_trainer       defines HFTrainerAdapter.
 # - metrics          keeps torchmetrics from counting a sample once per shard.
-# - conversion       records the changes made to a model, and undoes them.
+# - conversion       records the changes made to a model so that they can be undone.
 # - overrides        replaces a method on a single module.
 # - arguments        binds a call's arguments to their names.
 # - axes             normalizes mesh axes.

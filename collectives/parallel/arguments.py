@@ -1,4 +1,4 @@
-"""Names the arguments of a call, for a wrapper that must work with any signature."""
+"""Maps a call's arguments to parameter names, so that a wrapper can handle any signature."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ _Parameter = inspect.Parameter
 
 
 class Parameters(NamedTuple):
-    """What a wrapper needs to know about a signature. Unlike a signature, it can be pickled.
+    """A picklable summary of a function's signature, with just the details that a wrapper needs.
 
     Attributes:
-        positional: The names of the parameters that can be passed by position, in their order.
-        keywords: The names of those that can be passed by keyword.
+        positional: The names of the parameters that can be passed by position, in order.
+        keywords: The names of the parameters that can be passed by keyword.
         takes_any_keyword: Whether the function has ``**kwargs``.
     """
 
@@ -24,10 +24,10 @@ class Parameters(NamedTuple):
 
     @staticmethod
     def of(function: Callable[..., object]) -> Parameters:
-        """Read the signature of a function."""
+        """Summarize a function's signature."""
         try:
             parameters = inspect.signature(function).parameters
-        except ValueError:  # Functions that are written in C++ may not have one.
+        except ValueError:  # Functions implemented in C++ may not have a signature.
             return Parameters(positional=(), keywords=frozenset(), takes_any_keyword=True)
 
         def names(*kinds: object) -> list[str]:
@@ -40,11 +40,11 @@ class Parameters(NamedTuple):
         )
 
     def accepts(self, keyword: str) -> bool:
-        """Return whether a call may pass ``keyword``."""
+        """Return whether the function accepts ``keyword`` as a keyword argument."""
         return self.takes_any_keyword or keyword in self.keywords
 
     def bind(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> CallArguments:
-        """Name the arguments of a call. An invalid call is left for the function to reject."""
+        """Map a call's arguments to names. We leave it to the function to reject invalid calls."""
         names = []
         for index in range(len(args)):
             name = f"#{index}"
@@ -57,11 +57,11 @@ class Parameters(NamedTuple):
 
 
 class CallArguments(Mapping[str, Any]):
-    """The arguments of one call by name, with the positional ones first.
+    """A mapping from names to a call's arguments, with the positional arguments first.
 
-    Each argument is passed on in the way in which it has arrived, so none is lost, whatever the
-    signature. An argument that goes to ``*args`` has no name, and is listed under its position.
-    Parameters that keep their default are absent.
+    Positional arguments are forwarded by position and keyword arguments by keyword, so nothing gets
+    lost regardless of the signature. Arguments collected by ``*args`` have no name, so they're
+    keyed by position. Parameters left at their default value aren't included.
 
     Example:
         >>> def forward(input_ids, *args, use_cache=None): ...
@@ -86,13 +86,13 @@ class CallArguments(Mapping[str, Any]):
     def __len__(self) -> int:
         return len(self._values)
 
-    # The following methods are much faster than those that Mapping derives from the three above.
+    # Mapping provides default versions of the methods below, but these are much faster.
 
     def __contains__(self, name: object) -> bool:
         return name in self._values
 
     def get(self, name: str, default: Any = None) -> Any:
-        """Return an argument, or ``default`` if the call lacks it."""
+        """Return an argument, or ``default`` if it wasn't passed."""
         return self._values.get(name, default)
 
     def items(self) -> ItemsView[str, Any]:
@@ -116,6 +116,6 @@ class CallArguments(Mapping[str, Any]):
         return dict(items[self._positional_count :])
 
     def replace(self, changes: Mapping[str, Any]) -> CallArguments:
-        """Return a copy with other values. A name that the call lacks becomes a keyword."""
+        """Return a copy with ``changes`` applied. New names are added as keyword arguments."""
         values = {**self._values, **changes}
         return CallArguments(values, positional_count=self._positional_count)

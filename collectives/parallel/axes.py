@@ -1,4 +1,4 @@
-"""Normalizes mesh axes, and detects a mesh that spans only a subgroup of the ranks."""
+"""Normalizes mesh axes and detects meshes that cover only a subgroup of the ranks."""
 
 from __future__ import annotations
 
@@ -13,17 +13,20 @@ if TYPE_CHECKING:
     from .. import Exchange
 
 Axis = str | int | None
-Dims = Mapping[int, Axis]  # The axis along which each dimension of a tensor is split.
+Dims = Mapping[int, Axis]  # Maps each tensor dimension to the mesh axis it's split along.
 
 
 def as_axes(axes: Axis | Sequence[Axis]) -> tuple[Axis, ...]:
-    """Normalize an argument that is one axis or several."""
+    """Convert a single axis or a sequence of axes to a tuple."""
     if isinstance(axes, Sequence) and not isinstance(axes, str):
         return tuple(axes)
     return (axes,)
 
 
 def spans_subgroup(exchange: Exchange) -> bool:
-    """Return whether the job has other ranks. A simulation or ``alone=True`` is a job by itself."""
+    """Return whether the job has ranks outside ``exchange``.
+
+    A simulation, or an adapter with ``alone=True``, counts as a complete job.
+    """
     context = adapter_of(exchange).context()
     return context.group is not None and context.size < dist.get_world_size()

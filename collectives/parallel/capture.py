@@ -1,4 +1,4 @@
-"""Helps keep the ranks' random numbers consistent in a CUDA graph."""
+"""Helpers for keeping random numbers consistent across ranks inside a CUDA graph."""
 
 from __future__ import annotations
 
@@ -17,17 +17,18 @@ if TYPE_CHECKING:
 
 
 def outside_of_capture() -> AbstractContextManager[object]:
-    """Return a context for work of the host that is meant to happen once, and not in replays."""
-    return torch.cuda.stream(torch.cuda.default_stream())  # It can never be captured.
+    """Return a context for host-side work that should run once now, rather than on every replay."""
+    # The default stream can never be captured.
+    return torch.cuda.stream(torch.cuda.default_stream())
 
 
 class CapturedGenerator(NamedTuple):
-    """The state of a device's default generator, as the kernels of a CUDA graph see it.
+    """The state of a device's default generator, as seen by the kernels in a CUDA graph.
 
     Attributes:
-        seed: One element on the device, which torch fills at the start of each replay.
-        offset: Likewise, the position in the random sequence at the start of the replay.
-        increment: How far the kernels that have been captured so far advance that position.
+        seed: A one-element device tensor that PyTorch sets to the seed before each replay.
+        offset: A similar tensor with the position in the random sequence at the start of a replay.
+        increment: How far the kernels captured so far advance that position.
     """
 
     seed: Tensor
@@ -38,10 +39,10 @@ class CapturedGenerator(NamedTuple):
 def captured_generator(
     exchange: Exchange, operation: str, device: torch.device
 ) -> CapturedGenerator:
-    """Return the state of the default generator during a capture.
+    """Return the default generator's state while a CUDA graph is being captured.
 
     Raises:
-        ArgumentError: This version of torch does not reveal it.
+        ArgumentError: This version of PyTorch doesn't expose the state.
     """
     generator = torch.cuda.default_generators[device.index]
     if not hasattr(generator, "philox_state"):

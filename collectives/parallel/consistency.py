@@ -1,6 +1,7 @@
 """Keeps the inputs, weights and random state consistent across ranks that split a sample.
 
-Sharded tensors are exact only if the plain tensors that meet them are equal on these ranks.
+An operation that combines a sharded tensor with a plain tensor only gives the right result if the
+plain tensor is the same on all of these ranks.
 """
 
 from __future__ import annotations
@@ -53,11 +54,11 @@ def is_replicated(
     operation: str,
     **options: object,
 ) -> bool:
-    """Return whether all ranks along ``axes`` hold bitwise identical tensors.
+    """Return whether all ranks along ``axes`` have bitwise identical tensors.
 
-    Every rank must call this function. Checksums are computed on the host, so each tensor on an
-    accelerator costs one device-to-host synchronization. Ranks that differ in ``operation`` or
-    ``options`` raise ``ExchangeMismatch``.
+    Every rank must call this function. Checksums are computed on the host, so each accelerator
+    tensor costs one device-to-host synchronization. If ``operation`` or ``options`` differ across
+    ranks, they raise ``ExchangeMismatch``.
     """
     local_checksum = checksum(tensors)
     group = group_along(exchange.topology, exchange.rank, axes, operation)
@@ -80,7 +81,7 @@ def check_same_sample(
     operation: str,
     **options: object,
 ) -> None:
-    """Raise ``ExchangeMismatch`` on all ranks along ``axes`` unless they hold the same batch."""
+    """Raise ``ExchangeMismatch`` on all ranks along ``axes`` if their batches differ."""
     if is_replicated(tensors, exchange, axes, operation, **options):
         return
     replicate: object = tuple(axes)
@@ -112,10 +113,11 @@ def check_same_sample(
 
 
 def comparable_inputs(arguments: object, device: torch.device) -> list[Tensor]:
-    """Return the dense tensors in the arguments of a call, and a checksum of the numbers in them.
+    """Return the dense tensors in a call's arguments, plus a checksum of any numeric arguments.
 
-    A timestep may be a Python number, and a condition may be nested, as in
-    ``model(x, 500, {"text": text})``. The checksum is created on ``device`` without a copy.
+    Numbers and nested values matter because a diffusion model may be called as
+    ``model(x, 500, {"text": text})``, with a Python timestep and a nested condition. The checksum
+    tensor is created directly on ``device`` to avoid a copy.
     """
     tensors = []
     numbers_checksum = 0
@@ -124,7 +126,7 @@ def comparable_inputs(arguments: object, device: torch.device) -> list[Tensor]:
             tensors.append(leaf)
         elif isinstance(leaf, numbers.Real | np.ndarray | np.bool_):
             array = np.asarray(leaf)
-            if array.dtype != object:  # The bytes of an object are its address.
+            if array.dtype != object:  # An object array's bytes are just pointers.
                 numbers_checksum = zlib.crc32(array.tobytes(), numbers_checksum)
     return [*tensors, torch.full((1,), numbers_checksum, dtype=torch.int64, device=device)]
 
@@ -140,11 +142,11 @@ def sample_values(x: Tensor, count: int) -> Tensor:
 
 
 def sample_weights(model: nn.Module) -> Tensor:
-    """Return a few values that diverge between the ranks if their gradients are not averaged.
+    """Sample a few weight values that will diverge across ranks if gradients aren't averaged.
 
-    They come from several layers, because a layer whose input is not sharded does not diverge.
+    We sample multiple layers, because a layer with an unsharded input wouldn't diverge.
     """
-    # FSDP's shards, which are DTensors or flat, differ between ranks by design.
+    # Skip FSDP's shards (DTensors or flat parameters), which are supposed to differ across ranks.
     weights = [p for p in model.parameters() if type(p) is torch.nn.Parameter and p.dim() > 1]
     if not weights:
         return torch.empty(0)
@@ -160,7 +162,7 @@ def sample_weights(model: nn.Module) -> Tensor:
 
 
 def different_weights(exchange: Exchange, operation: str) -> CollectivesError:
-    """Return the error for ranks that disagree on the result of :func:`sample_weights`."""
+    """Build the error to raise when :func:`sample_weights` gives different results across ranks."""
     return rank_error(
         exchange,
         operation,
@@ -173,13 +175,13 @@ def different_weights(exchange: Exchange, operation: str) -> CollectivesError:
 def check_fsdp_mesh(
     model: nn.Module, exchange: Exchange, axes: Sequence[Axis], operation: str
 ) -> None:
-    """Refuse parameters whose device mesh, and so their gradient reduction, omits an axis."""
+    """Raise if a parameter's device mesh omits one of ``axes`` from the gradient reduction."""
     sharded = [p for p in model.parameters() if hasattr(p, "device_mesh")]
     if not sharded:
         return
     group = group_along(exchange.topology, exchange.rank, axes, operation)
     call_key = CallKey(operation, format_arguments(check="device_mesh"))
-    # A device mesh holds global ranks, whereas the Exchange may span a subgroup.
+    # Device meshes use global ranks, but the Exchange may cover only a subgroup.
     gathered = gather_integers(exchange, call_key, [dist.get_rank()], group)
     peers = [peer for (peer,) in gathered]
     device_meshes = {p.device_mesh for p in sharded if p.requires_grad}
@@ -198,9 +200,10 @@ def check_fsdp_mesh(
 
 
 def share_random_state(exchange: Exchange, axes: Sequence[Axis], device: torch.device) -> None:
-    """Copy the global random states of torch, NumPy and Python from the first rank along ``axes``.
+    """Copy the global PyTorch, NumPy and Python RNG states from the first rank along ``axes``.
 
-    Ranks that split a sample must draw the same numbers, as for stochastic depth or a random crop.
+    Ranks that split a sample must generate the same random numbers, e.g. for stochastic depth or a
+    random crop.
     """
     states = {
         "torch": torch.get_rng_state(),
@@ -211,7 +214,8 @@ def share_random_state(exchange: Exchange, axes: Sequence[Axis], device: torch.d
         states["device"] = torch.get_device_module(device).get_rng_state(device)
     states = _from_first_rank(states, exchange, axes)
 
-    # Received tensors can be views of one buffer, whose offset set_rng_state would ignore.
+    # Clone the states, since they may be views into one receive buffer and set_rng_state ignores
+    # storage offsets.
     torch.set_rng_state(states["torch"].clone())
     if device.type != "cpu":
         torch.get_device_module(device).set_rng_state(states["device"].clone(), device)
@@ -222,11 +226,12 @@ def share_random_state(exchange: Exchange, axes: Sequence[Axis], device: torch.d
 def share_random_state_in_replays(
     exchange: Exchange, axes: Sequence[Axis], device: torch.device, operation: str
 ) -> None:
-    """Make each replay of the CUDA graph under capture adopt the first rank's device generator.
+    """Capture an exchange that copies the first rank's device RNG state on every graph replay.
 
-    A captured kernel reads the seed and the offset from device memory, and adds what the kernels
-    before it have drawn. Suppose that the first rank starts a replay at the offset 100 and has
-    drawn 8 so far. It sends 108, and a rank that has drawn only 4 sets its offset to 104.
+    A captured kernel reads the seed and offset from device memory, then advances the offset by the
+    amount that earlier kernels in the graph consumed. For example, if the first rank starts a
+    replay at offset 100 and has consumed 8 so far, it sends 108. A rank that has consumed only 4
+    then sets its offset to 104.
     """
     generator = captured_generator(exchange, operation, device)
     own_state = torch.cat([generator.seed, generator.offset + generator.increment])
@@ -238,7 +243,7 @@ def share_random_state_in_replays(
 def warm_up_sharing_in_replays(
     exchange: Exchange, axes: Sequence[Axis], device: torch.device
 ) -> None:
-    """Make the exchange of :func:`share_random_state_in_replays`, so that it can be captured."""
+    """Warm up the exchange in :func:`share_random_state_in_replays` so that it can be captured."""
     state = torch.empty(2, dtype=torch.int64, device=device)
     _from_first_rank(state, exchange, axes)
 
@@ -250,7 +255,8 @@ def _from_first_rank(tree: T, exchange: Exchange, axes: Sequence[Axis]) -> T:
     return tree
 
 
-# Both libraries have 32-bit words and a cached Gaussian, all of which float64 holds exactly.
+# The Python and NumPy RNG states both consist of 32-bit words and a cached Gaussian sample, all of
+# which float64 can represent exactly.
 
 
 def _get_python_state() -> Tensor:

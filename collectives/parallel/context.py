@@ -28,7 +28,8 @@ if TYPE_CHECKING:
 
 M = TypeVar("M", bound=nn.Module)
 
-# The largest shard of a grid of patches may be this much larger than along the best dimension.
+# When choosing which dimension of a patch grid to shard, accept one whose largest shard is at most
+# this many times larger than with the most evenly divisible dimension.
 _TOLERATED_IMBALANCE = 1.1
 
 
@@ -41,50 +42,54 @@ def context_parallel(
     embedding: nn.Module | None = None,
     fused_loss: bool = False,
 ) -> M:
-    """Make a transformer shard each sequence across ranks, in place.
+    """Convert a transformer in place so that it shards each sequence across ranks.
 
     All ranks along ``axis`` call the model with the same full batch (see
-    :func:`distributed_sampler`), and each computes one shard of the tokens.
-    Outputs with one row per token, such as ``logits`` and ``hidden_states``, are
-    :class:`ShardedTensor` objects with the full shape. Whatever the ranks compute from them,
-    including the model's own ``loss``, is what one process computes from the same batch. So are
-    the parameters' gradients, once DDP or FSDP2 has averaged them over all ranks.
+    :func:`distributed_sampler`), and each one computes its own shard of the tokens. Per-token
+    outputs, such as ``logits`` and ``hidden_states``, are :class:`ShardedTensor` objects with the
+    full shape. Anything you compute from them, as well as the model's own ``loss``, matches what a
+    single process would compute for the same batch. The parameter gradients also match, once DDP or
+    FSDP2 has averaged them over all ranks.
 
-    ``generate`` is not sharded. Parameters, ``state_dict`` keys and the configuration do not
-    change. Each call gives the ranks the same random state, and synchronizes the device with the
-    host before the first layer. The first call of a transformers model also tests its layers on a
-    few tokens, to find out how each can be sharded.
+    ``generate`` isn't sharded. The parameters, ``state_dict`` keys and model config don't change.
+    Every call gives the ranks the same random state and triggers a device-to-host synchronization
+    before the first layer. On the first call, a transformers model also runs its layers on a few
+    test tokens to determine how each one can be sharded.
 
-    Without a process group, the model runs unsharded. A deep copy or a pickle of the model is
-    converted too. One of a submodule, such as a layer or the backbone, holds only that submodule
-    and runs unsharded.
+    Without a process group, the model runs unsharded. If you deep-copy or pickle the model, the
+    copy is also converted. A copy of a submodule, such as a layer or the backbone, contains only
+    that submodule and runs unsharded.
 
     Args:
-        model: A decoder, encoder or vision-language model of transformers with any head, a PEFT
-            model that wraps one, or any other module if ``embedding`` is given.
-        exchange: An Exchange over the ranks that train the model. It is first used in forward.
-        axis: The mesh axis along which sequences are sharded. It may be omitted if the topology
-            has only one axis. With a pair of axes, keys and values travel around a ring along the
-            first, and the heads are divided along the second.
-        method: How a text model of transformers computes attention. "ring" passes keys and values
-            around the ranks. "ulysses" gives each rank all tokens of some heads, and runs the
-            model's own attention function. "auto" uses the ring wherever it can reproduce that
-            function: for SDPA without dropout, under a mask of padding, documents or a window.
+        model: A transformers decoder, encoder or vision-language model with any head, or a PEFT
+            model that wraps one. Any other module works if you pass ``embedding``.
+        exchange: An Exchange over the ranks that train the model. It isn't used until the first
+            forward pass.
+        axis: The mesh axis to shard sequences along. You can omit it if the topology has only one
+            axis. If you pass two axes, keys and values go around a ring along the first, and the
+            heads are divided along the second.
+        method: The attention algorithm for a transformers text model. "ring" passes keys and values
+            from rank to rank. "ulysses" gives each rank the full sequence for a subset of the heads
+            and runs the model's own attention function. "auto" uses ring attention whenever it can
+            reproduce that function, which requires SDPA without dropout and a padding, document or
+            sliding-window mask.
         embedding: The submodule that embeds the tokens as ``(batch_size, seq_len, features)``. Its
             output is sharded, and the rest of the model runs on sharded tensors. Attention stays
             sharded if it uses ``scaled_dot_product_attention``.
-        fused_loss: Whether a call with ``labels`` computes the loss in chunks of tokens, if that
-            requires grad or the model is in training mode. The loss and its gradients are the same.
-            Its ``logits`` then have a shape but no values, and using them raises an error. A
-            model that needs the logits for more than a cross-entropy is refused in forward.
+        fused_loss: Whether to compute the loss in chunks of tokens. This applies to calls with
+            ``labels`` when the loss requires grad or the model is in training mode. The loss and
+            its gradients are unchanged, but the returned ``logits`` have only a shape, and using
+            their values raises an error. If the model needs the logits for anything other than
+            cross-entropy, the forward pass raises an error.
 
     Returns:
         ``model``.
 
     Raises:
-        ArgumentError: The arguments do not fit the model. In forward, ``method="ring"`` cannot
-            reproduce the model's attention.
-        ExchangeMismatch: In forward, the ranks along ``axis`` hold different batches or weights.
+        ArgumentError: The arguments aren't valid for this model. Also raised during the forward
+            pass if ``method="ring"`` can't reproduce the model's attention.
+        ExchangeMismatch: Raised during the forward pass if the ranks along ``axis`` have different
+            batches or weights.
 
     Example:
         >>> from transformers import LlamaConfig, LlamaForCausalLM
@@ -101,7 +106,7 @@ def context_parallel(
     """
     base = unwrap_peft(model)
     axes = as_axes(axis)
-    # A refused model must stay as it was, so all arguments are checked first.
+    # Validate all arguments up front, so that the model is left untouched if we raise an error.
     _check_not_converted(base)
     _check_method(method, axes)
     if fused_loss:
@@ -167,7 +172,7 @@ def _check_embedding(
 
 
 class _UnshardedMethod(Override):
-    """Replaces a method in which every rank computes by itself, such as ``generate``."""
+    """Overrides a method, such as ``generate``, so that each rank runs it without sharding."""
 
     def __init__(self, conversion: SequenceConversion, name: str) -> None:
         super().__init__(conversion.model, name)
@@ -178,7 +183,7 @@ class _UnshardedMethod(Override):
 
 
 class _EmbeddingHooks(Attachment):
-    """Makes the part of any model that follows its embedding run on sharded tensors."""
+    """Hooks that shard an embedding's output, so the rest of the model runs on sharded tensors."""
 
     conversion: SequenceConversion
 
@@ -196,7 +201,7 @@ class _EmbeddingHooks(Attachment):
 
     @disable_compile
     def before_model(self, _: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-        """Keep masks and labels, to compare them along with the tokens in one synchronization."""
+        """Save the masks and labels, so that one device sync can check both them and the tokens."""
         self.model_arguments = []
         if self.conversion.is_active():
             self.model_arguments = [*args, *kwargs.values()]
@@ -209,13 +214,13 @@ class _EmbeddingHooks(Attachment):
             return args, kwargs
         arguments = [*args, *kwargs.values(), *self.model_arguments]
         self.model_arguments = []
-        intercept_trl_head()  # TRL may have been imported since the conversion.
+        intercept_trl_head()  # TRL may have been imported after the model was converted.
         self.conversion.begin_call(comparable_inputs(arguments, self.conversion.exchange.device))
 
         takes_tokens = isinstance(embedding, nn.Embedding) and args and args[0].dim() == 2
         if not takes_tokens:
             return args, kwargs
-        # If the tokens are sharded, not even the embedding's output has the full size.
+        # Shard the token IDs, so that even the embedding's output is never allocated at full size.
         tokens, *others = args
         return (self.conversion.shard(tokens), *others), kwargs
 
@@ -233,15 +238,17 @@ class _EmbeddingHooks(Attachment):
                 "pass a module that does as embedding=",
             )
         if isinstance(embedding, nn.Conv1d | nn.Conv2d | nn.Conv3d):
-            # Its features come first, and are followed by the positions that become tokens.
+            # A convolution's output is channels-first, followed by the spatial dimensions that will
+            # be flattened into tokens.
             return self.conversion.shard(output, dim=self._choose_position_dim(output))
         return self.conversion.shard(output, dim=1)
 
     def _choose_position_dim(self, patches: Tensor) -> int:
-        """Return the first dimension of a grid of patches that the ranks can divide about evenly.
+        """Return the first dimension of a patch grid that divides roughly evenly across ranks.
 
-        Take 5 frames of 32 x 52 patches on 4 ranks. One rank would get 2 of the frames, or 40% of
-        the tokens, so the height is sharded. Earlier dimensions give longer runs of tokens.
+        For example, with 5 frames of 32 x 52 patches on 4 ranks, sharding by frame would give one
+        rank 2 frames, or 40% of the tokens, so we shard the height instead. Earlier dimensions are
+        preferred because they give each rank longer contiguous runs of tokens.
         """
         largest_shares = {}
         for dim in range(2, patches.dim()):

@@ -1,4 +1,4 @@
-"""Records what ``context_parallel`` and ``domain_parallel`` change in a model, and undoes it."""
+"""Tracks the changes ``context_parallel`` and ``domain_parallel`` make, so they can be undone."""
 
 from __future__ import annotations
 
@@ -20,25 +20,25 @@ if TYPE_CHECKING:
 
 M = TypeVar("M", bound=nn.Module)
 
-# This attribute of a model is pickled and deep-copied with it.
+# The attribute that stores a model's conversions. It's pickled and deep-copied with the model.
 _CONVERSIONS = "_parallel_conversions"
 
 
 def remove_parallelism(model: M) -> M:
     """Undo :func:`context_parallel` and :func:`domain_parallel`, in place.
 
-    The model then runs on any rank by itself, returns plain tensors, and can be converted again.
-    Use this to run or export the model on one rank of a running job. It is also needed before
-    ``torch.jit.script``, an export with ``strict=True``, or compiling with ``fullgraph=True``.
-    Otherwise, a converted model runs unsharded and can be exported in any process that has no
-    process group, as after ``load_from_checkpoint``.
+    Afterwards, any rank can run the model on its own, the outputs are plain tensors, and you can
+    convert the model again. Use this to run or export the model on one rank of a running job. You
+    also need it before calling ``torch.jit.script``, exporting with ``strict=True``, or compiling
+    with ``fullgraph=True``. Apart from those cases, you don't need it in a process that has no
+    process group (e.g. after ``load_from_checkpoint``), where a converted model already runs
+    unsharded and can be exported.
 
-    This function does not communicate. It changes neither parameters nor buffers, and does not
-    remove DDP or FSDP.
+    This function doesn't communicate, change any parameters or buffers, or remove DDP or FSDP.
 
     Args:
-        model: A converted model, or a module that contains any, such as a LightningModule. Other
-            modules are returned unchanged.
+        model: A converted model, or a module that contains converted models, such as a
+            LightningModule. Any other module is returned unchanged.
 
     Returns:
         ``model``.
@@ -70,7 +70,7 @@ def remove_parallelism(model: M) -> M:
 
 
 def find_conversions(model: nn.Module) -> list[Conversion]:
-    """Return the conversions of a module and of all modules inside it."""
+    """Return the conversions applied to a module or any of its submodules."""
     conversions = []
     for module in model.modules():
         conversions += vars(module).get(_CONVERSIONS, [])
@@ -78,7 +78,7 @@ def find_conversions(model: nn.Module) -> list[Conversion]:
 
 
 class _NoConversion:
-    """Makes an attachment that has been copied without its model pass its calls through."""
+    """A placeholder conversion that disables an attachment if it was copied without its model."""
 
     is_paused = True
 
@@ -87,13 +87,15 @@ class _NoConversion:
 
 
 class Attachment:
-    """An override or a hook that a conversion may put on a submodule of its model.
+    """An override or hook that a conversion may install on one of the model's submodules.
 
-    A copy or a pickle of it leaves the conversion out, because that refers to the whole model. If
-    the model is copied too, the copy of its conversion claims the attachment again.
+    Copying or pickling an attachment drops its conversion, which would otherwise drag in the entire
+    model. If the model is being copied as well, the copied conversion reconnects itself to the
+    copied attachment.
     """
 
-    # A default in the state would not do, because this may be restored after its conversion.
+    # This default must be a class attribute. If it were part of the pickled state, it would
+    # overwrite the real conversion whenever the attachment is restored after the conversion.
     conversion: Any = _NoConversion()
 
     def __getstate__(self) -> dict[str, Any]:
@@ -101,24 +103,26 @@ class Attachment:
 
     @inline_or_skip
     def is_bypassed(self) -> bool:
-        """Return whether to pass a call through, without binding the Exchange."""
+        """Return whether to skip straight to the original method, without binding the Exchange."""
         if self.conversion.is_paused:
             return True
-        # torch.export refuses compile_only_callees. In torch 2.9, Dynamo always sees an export.
+        # torch.export doesn't support compile_only_callees. We check for Dynamo first because in
+        # torch 2.9, is_exporting() is always true while Dynamo is tracing.
         return not torch.compiler.is_dynamo_compiling() and torch.compiler.is_exporting()
 
 
 class Conversion:
-    """One call of ``context_parallel`` or ``domain_parallel``, and the changes that it has made.
+    """Records the changes made by one call to ``context_parallel`` or ``domain_parallel``.
 
     Args:
         model: The converted model.
-        exchange: The Exchange over whose mesh the model is split.
-        axes: The mesh axes along which the ranks share each sample, as the user has named them.
-        operation: The name of the converting function, for messages.
+        exchange: The Exchange whose mesh the model is split over.
+        axes: The mesh axes that each sample is split along, exactly as the user passed them.
+        operation: The name of the function that converted the model, for error messages.
 
     Attributes:
-        is_paused: Whether the model runs unsharded for now, as in ``generate``, or for good.
+        is_paused: Whether sharding is disabled, either temporarily (e.g. during ``generate``) or
+            because the conversion was removed.
     """
 
     def __init__(
@@ -142,22 +146,22 @@ class Conversion:
         vars(self.model).setdefault(_CONVERSIONS, []).append(self)
 
     def add_attachment(self, attachment: Attachment) -> None:
-        """Make this the conversion of an attachment, also in every copy of the model."""
+        """Link an attachment to this conversion. The link is preserved when the model is copied."""
         attachment.conversion = self
         self._attachments.append(attachment)
 
     def add_override(self, override: Override) -> None:
-        """Put an override in the place of its method, until the conversion is removed."""
+        """Install an override, which stays in place until the conversion is removed."""
         override.install()
         self._changes.append(override)
 
     def add_hook(self, handle: RemovableHandle) -> None:
-        """Remove a hook together with the conversion."""
+        """Track a hook so that it's removed along with the conversion."""
         self._changes.append(handle)
 
     def remove(self) -> None:
         """Undo all changes."""
-        self.is_paused = True  # An override that cannot be removed passes its calls through.
+        self.is_paused = True  # Turns any override that we can't remove into a pass-through.
         while self._changes:
             self._changes.pop().remove()
         conversions = vars(self.model)[_CONVERSIONS]
@@ -166,12 +170,12 @@ class Conversion:
             del vars(self.model)[_CONVERSIONS]
 
     def is_active(self) -> bool:
-        """Return whether a call of the model that starts now is split across ranks."""
+        """Return whether calling the model right now would split the work across ranks."""
         return not self.is_paused and self._has_process_group()
 
     @disable_compile
     def _has_process_group(self) -> bool:
-        """Bind the Exchange, and return whether there is a process group."""
+        """Bind the Exchange and return whether there's a process group."""
         try:
             return not endpoint_of(self.exchange).communicator.is_single_process
         except (ContextError, TopologyError) as error:
@@ -182,7 +186,7 @@ class Conversion:
             raise
 
     def unsharded(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        """Call a function in which the model does not communicate, such as ``generate``."""
+        """Call a function such as ``generate`` with sharding paused, so it doesn't communicate."""
         was_paused = self.is_paused
         self.is_paused = True
         try:

@@ -42,7 +42,8 @@ if TYPE_CHECKING:
 
 M = TypeVar("M", bound=nn.Module)
 
-# Comparing batches synchronizes an accelerator, so only the first training batches are compared.
+# Comparing batches forces a device sync, so on accelerators we only check the first few training
+# batches.
 _CHECKED_BATCHES = 3
 
 
@@ -52,37 +53,39 @@ def domain_parallel(
     """Make a model split its input, and all feature maps, across ranks.
 
     The model is modified in place and keeps its modules, parameters and ``state_dict``. The ranks
-    along the axes in ``dims`` call it with the same batch (see :func:`distributed_sampler`), and
-    each keeps one shard of the input. Dense outputs are instances of :class:`ShardedTensor`, from
-    which any loss or metric gets the result of a single process. Outputs that no longer have the
-    sharded dimensions, such as class logits, are plain tensors. If no rank can hold the whole
-    input, pass one from :func:`from_local`.
+    along the axes in ``dims`` all call it with the same batch (see :func:`distributed_sampler`),
+    and each one keeps its own shard of the input. Dense outputs are :class:`ShardedTensor` objects,
+    and any loss or metric you compute from them matches the single-process result. Outputs that no
+    longer have the sharded dimensions, such as class logits, are plain tensors. If the full input
+    doesn't fit on any rank, build it with :func:`from_local`.
 
-    The **mean** of these ranks' parameter gradients, which DDP computes, is the single-process
-    gradient. All other gradients are exact on every rank. At each call, the ranks adopt the random
-    state of the first of them, so that they agree on stochastic depth, channel dropout and noise.
+    Parameter gradients match the single-process gradients once they're **averaged** across these
+    ranks, which DDP does for you. All other gradients are exact on every rank. On each call, the
+    first rank's random state is copied to the others, so that stochastic depth, channel dropout and
+    noise are the same everywhere.
 
-    If ``exchange`` has ``verify=False``, a step of the model can be captured in a CUDA graph after
-    a warm-up. This needs torch 2.14 or later.
+    If ``exchange`` has ``verify=False``, you can capture a step in a CUDA graph after warming it
+    up. This requires torch 2.14 or later.
 
-    This function does not communicate, so it can be called before the ranks are launched.
-    :func:`remove_parallelism` undoes it. Without a process group, the model runs unsharded.
+    This function doesn't communicate, so you can call it before launching the ranks. Use
+    :func:`remove_parallelism` to undo it. Without a process group, the model runs unsharded.
 
     Args:
-        model: A model for inputs such as images of shape ``(N, C, H, W)``. The input is its first
-            tensor argument with the largest number of dimensions.
-        exchange: The Exchange over whose mesh the input is split.
-        dims: Maps each dimension to split to a mesh axis, for example ``{2: "y", 3: "x"}``.
-        methods: The methods that split their input, for example ``("encode", "decode")``.
+        model: A model that takes inputs such as images of shape ``(N, C, H, W)``. The tensor
+            argument with the most dimensions is treated as the input, and the first one wins a tie.
+        exchange: The Exchange whose mesh the input is split over.
+        dims: Maps each dimension you want to split to a mesh axis, e.g. ``{2: "y", 3: "x"}``.
+        methods: The methods that should split their input, e.g. ``("encode", "decode")``.
 
     Returns:
         ``model``.
 
     Raises:
-        ArgumentError: ``dims`` is empty or the model lacks a method. The model raises it if its
-            input lacks the dimensions.
-        ExchangeMismatch: Raised by the model if these ranks hold different samples or weights.
-            On an accelerator, this is checked in evaluation and for three training batches.
+        ArgumentError: ``dims`` is empty, or the model doesn't have one of the ``methods``. Also
+            raised when you call the model if the input doesn't have the dimensions in ``dims``.
+        ExchangeMismatch: Raised when you call the model if the samples or weights differ across
+            these ranks. On an accelerator, this is only checked during evaluation and for the first
+            three training batches.
 
     Example:
         >>> import copy
@@ -118,7 +121,7 @@ def domain_parallel(
 
 
 class _ShardedMethod(Override):
-    """Replaces a method of a model: compares the ranks' arguments, and shards the input."""
+    """Overrides a model's method to shard its input and check that all ranks' arguments match."""
 
     def __init__(self, conversion: Conversion, name: str, dims: Dims) -> None:
         super().__init__(conversion.model, name)
@@ -135,7 +138,7 @@ class _ShardedMethod(Override):
     def _begin_call(
         self, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> tuple[tuple[Any, ...], dict[str, Any]]:
-        """Return the arguments of the call, with the input sharded."""
+        """Return the call's arguments with the input sharded."""
         exchange = self.conversion.exchange
         leaves, spec = pytree.tree_flatten((args, kwargs))
         tensors = [leaf for leaf in leaves if isinstance(leaf, Tensor)]
@@ -162,7 +165,7 @@ class _ShardedMethod(Override):
         return args, kwargs
 
     def _begin_eager_call(self, x: Tensor, arguments: object) -> None:
-        """Compare the ranks if that is cheap or due, and give them one random state."""
+        """Sync the random state, and check that the ranks match if a check is cheap or due."""
         exchange = self.conversion.exchange
         axes = self.conversion.axes
         is_training = self.module.training or torch.is_grad_enabled()
@@ -176,7 +179,7 @@ class _ShardedMethod(Override):
             warm_up_sharing_in_replays(exchange, axes, x.device)
 
     def _begin_captured_call(self, device: torch.device) -> None:
-        """Give the ranks one random state in a CUDA graph, whose replays cannot compare them."""
+        """Sync the random state during CUDA graph capture. Replays can't check that ranks match."""
         exchange = self.conversion.exchange
         axes = self.conversion.axes
         endpoint = endpoint_of(exchange)
@@ -189,12 +192,13 @@ class _ShardedMethod(Override):
                 f"move the model and its input to {exchange.device}",
             )
         share_random_state_in_replays(exchange, axes, device, "domain_parallel")
-        # What the model draws on the host becomes part of the graph, as it does in one process.
+        # Random values generated on the host get baked into the graph, just like in a single
+        # process, so the host generators must match as well.
         with outside_of_capture():
             share_random_state(exchange, axes, device)
 
     def _compare_ranks(self, tensors: Sequence[Tensor]) -> None:
-        """Raise if the ranks hold different samples, or their gradients are not averaged."""
+        """Raise if the ranks have different samples, or if their gradients aren't averaged."""
         exchange = self.conversion.exchange
         axes = self.conversion.axes
         plain = [x for x in tensors if not isinstance(x, ShardedTensor)]

@@ -1,7 +1,7 @@
 """Defines the adapter for the transformers Trainer, its subclasses and Accelerator.
 
-It imports none of these packages. What ``replicate=`` changes in a Trainer is in
-``collectives/parallel/huggingface/trainer.py``.
+This module doesn't import transformers or accelerate. The code that patches a Trainer for
+``replicate=`` is in ``collectives/parallel/huggingface/trainer.py``.
 """
 
 from __future__ import annotations
@@ -31,13 +31,13 @@ _HINT = (
 
 
 class _Trainer(Protocol):
-    """The method by which a type checker recognizes a Trainer."""
+    """Lets a type checker recognize a Trainer by one of its methods."""
 
     def is_world_process_zero(self) -> bool: ...
 
 
 class _Accelerator(Protocol):
-    """The method by which a type checker recognizes an Accelerator."""
+    """Lets a type checker recognize an Accelerator by one of its methods."""
 
     def wait_for_everyone(self) -> None: ...
 
@@ -45,31 +45,33 @@ class _Accelerator(Protocol):
 class HFTrainerAdapter(Adapter):
     """Provides the rank, world size, device and process group of a transformers or TRL Trainer.
 
-    With ``replicate``, it also **changes the Trainer's data loaders** for
+    If you pass ``replicate``, the adapter also **changes the Trainer's dataloaders** to work with
     :func:`~collectives.parallel.context_parallel` or :func:`~collectives.parallel.domain_parallel`.
-    The ranks along these axes then load the same batches and form one data-parallel replica, which
-    ``trainer.accelerator`` counts as one process. Gradients, logged values, predictions and
-    checkpoints are those of the unchanged Trainer on as many processes as there are replicas, with
-    the same ``per_device_train_batch_size``. In a plain loop, pass the ``Accelerator`` instead of a
-    Trainer, together with ``model``, and convert the model before ``accelerator.prepare``.
+    The ranks along those axes then load the same batches and form one data-parallel replica, which
+    ``trainer.accelerator`` counts as a single process. Gradients, logged values, predictions and
+    checkpoints match what an unmodified Trainer would produce with one process per replica and the
+    same ``per_device_train_batch_size``. In a custom training loop, pass the ``Accelerator``
+    instead of a Trainer, along with ``model``, and convert the model before calling
+    ``accelerator.prepare``.
 
-    The Trainer is changed at once, and uses the Exchange with which ``trainer.model`` or a
-    submodule has been converted by the time it loads data. The adapter keeps no reference to the
-    Trainer. It does not call :meth:`~collectives.Exchange.join`, which a converted model does not
-    need.
+    The Trainer is patched immediately, but it doesn't look for an Exchange until it loads data. At
+    that point, it uses the one that ``trainer.model`` (or a submodule) was converted with. The
+    adapter doesn't keep a reference to the Trainer. It also doesn't call
+    :meth:`~collectives.Exchange.join`, since converted models don't need it.
 
     Args:
         trainer: A ``transformers.Trainer``, a subclass such as TRL's ``SFTTrainer``, or an
             ``accelerate.Accelerator``.
-        replicate: The mesh axis or axes along which the Trainer replicates its batches, such as
-            ``"ring"`` for a :class:`~collectives.Ring`. By default, the Trainer is not changed.
-        model: The model that will be converted. Only an Accelerator with ``replicate`` needs it,
-            because unlike a Trainer it has no model of its own.
+        replicate: The mesh axis or axes along which ranks should get the same batches, such as
+            ``"ring"`` for a :class:`~collectives.Ring`. By default, the Trainer isn't modified.
+        model: The model you're going to convert. This is only needed when you use ``replicate``
+            with an Accelerator, which unlike a Trainer doesn't store a model.
 
     Raises:
-        ArgumentError: If ``trainer`` is not a Trainer. With ``replicate``, also if the result would
-            not be exact, as with DeepSpeed, a ``parallelism_config`` or ``GRPOTrainer``. The
-            Trainer raises it later if its model has not been converted along these axes.
+        ArgumentError: If ``trainer`` isn't a Trainer or an Accelerator, or if you use ``replicate``
+            with a setup that wouldn't give exact results, such as DeepSpeed, a
+            ``parallelism_config`` or ``GRPOTrainer``. The Trainer also raises this error later if
+            its model wasn't converted along these axes.
         ContextError: If the Trainer is inconsistent with ``torch.distributed`` or the launcher.
 
     Example:
@@ -94,9 +96,10 @@ class HFTrainerAdapter(Adapter):
     ) -> None:
         accelerator = _find_accelerator(trainer)
         state = accelerator.state
-        # Without an index, a copy of the adapter in another process uses that process's device.
+        # Drop the device index, so that if the adapter is copied to another process, it uses that
+        # process's device.
         self._device = torch.device(state.device.type)
-        # This raises if the Trainer and torch.distributed disagree.
+        # Fail early if the Trainer and torch.distributed disagree about the rank or world size.
         self._find_context(rank_and_size=(state.process_index, state.num_processes))
         axes = as_axes(replicate)
         if not axes:
@@ -115,7 +118,7 @@ class HFTrainerAdapter(Adapter):
         """Return the current rank, world size, device and process group.
 
         Raises:
-            ContextError: If a multi-process job has no process group, as after ``trainer.end()``.
+            ContextError: If a multi-process job has no process group, e.g. after ``trainer.end()``.
         """
         return self._find_context(rank_and_size=None)
 
@@ -130,7 +133,7 @@ class HFTrainerAdapter(Adapter):
 
 
 def _find_accelerator(trainer: Any) -> Any:
-    """Return the Accelerator of a Trainer, or the argument itself if it is an Accelerator."""
+    """Return a Trainer's Accelerator, or the argument itself if it's already an Accelerator."""
     if has_attributes(trainer, "accelerator", "args", "is_world_process_zero"):
         return trainer.accelerator
     if has_attributes(trainer, "prepare_data_loader", "state", "wait_for_everyone"):

@@ -1,11 +1,12 @@
-"""Keeps torchmetrics from counting a sample once for each rank that has split it.
+"""Stops torchmetrics from counting a sample multiple times when it's split across ranks.
 
-A metric adds up the states of all ranks. If two ranks split each of 4 samples, both count 4, and a
-confusion matrix reports 8. :func:`metric_sync_fn` corrects that. It cannot be applied by default,
-because equal states do not prove that the ranks have seen the same samples.
+Metrics sum their states over all ranks. If 4 samples are each split across two ranks, both ranks
+count all 4, and a confusion matrix reports 8. :func:`metric_sync_fn` fixes this, but we can't apply
+it automatically, because identical states don't prove that the ranks saw the same samples.
 
-Once a process has split a tensor, ``Metric.sync`` is therefore wrapped in a check. It raises if the
-ranks' states are duplicates of each other and that changes the result. It never changes a result.
+Instead, once a process has sharded a tensor, we wrap ``Metric.sync`` with a check that raises an
+error if the ranks have duplicate states and the duplicates affect the result. The check itself
+never changes a result.
 """
 
 from __future__ import annotations
@@ -36,29 +37,31 @@ if TYPE_CHECKING:
     from ..errors import CollectivesError
     from .axes import Axis
 
-# Takes one state of this rank and a process group, and returns the state of each rank to count.
+# Takes one of this rank's metric states and a process group, and returns that state from every rank
+# that should be counted.
 GatherState = Callable[..., list[Tensor]]
 
 
 def metric_sync_fn(exchange: Exchange, *, replicate: Axis | Sequence[Axis] = None) -> GatherState:
-    """Return a ``dist_sync_fn`` with which a metric of torchmetrics counts each sample once.
+    """Return a ``dist_sync_fn`` that makes a torchmetrics metric count each sample only once.
 
-    The ranks that split a sample all see all of it, so a metric that adds up counts over all ranks
-    counts it several times. This function combines only the states of the data-parallel replicas.
-    Means and ratios, such as the accuracy, are right without it. Other metrics raise an error
-    without it, when they are computed, unless they have states other than tensors.
+    Every rank that splits a sample sees the entire sample, so a metric that sums counts over all
+    ranks will count it multiple times. The returned function avoids this by combining just one
+    state per data-parallel replica. You don't need it for means and ratios, such as accuracy. If
+    you leave it out for any other metric, computing that metric raises an error, unless the metric
+    has non-tensor states.
 
-    The result can be created before the ranks are launched, and can be pickled and deep-copied.
+    You can create the function before launching the ranks, and you can pickle or deep-copy it.
 
     Args:
-        exchange: An Exchange over all ranks of the job.
-        replicate: The mesh axis or axes along which samples are replicated, as for
-            :func:`distributed_sampler`. It may be omitted if the topology has only one axis.
+        exchange: An Exchange over all ranks in the job.
+        replicate: The mesh axis or axes that samples are replicated along, with the same meaning as
+            in :func:`distributed_sampler`. You can omit it if the topology has only one axis.
 
     Raises:
-        ArgumentError: When the metric is computed, ``exchange`` spans only a subgroup, or the
-            metric has states other than tensors, which it gathers by itself.
-        TopologyError: When the metric is computed, the topology has no such axis.
+        ArgumentError: Raised when the metric is computed if ``exchange`` covers only a subgroup, or
+            if the metric has non-tensor states, which it gathers without using ``dist_sync_fn``.
+        TopologyError: Raised when the metric is computed if the topology has no such axis.
 
     Example:
         >>> from torchmetrics import ConfusionMatrix
@@ -74,7 +77,7 @@ def metric_sync_fn(exchange: Exchange, *, replicate: Axis | Sequence[Axis] = Non
 
 @dataclass(frozen=True)
 class _GatherFromReplicas:
-    """The result of :func:`metric_sync_fn`."""
+    """The ``dist_sync_fn`` returned by :func:`metric_sync_fn`."""
 
     exchange: Exchange
     replicate: Axis | Sequence[Axis]
@@ -99,16 +102,16 @@ class _GatherFromReplicas:
 
 def _gather_from_all(state: Tensor) -> list[Tensor]:
     gather = sys.modules["torchmetrics.utilities.distributed"].gather_all_tensors
-    # A metric such as AUROC keeps its inputs, which may be sharded.
+    # Metrics such as AUROC store their inputs as state, and those inputs may be sharded.
     states: list[Tensor] = gather(full_tensor(state))
     return states
 
 
-# ---- the check -----------------------------------------------------------------------------------
+# ---- detecting double counting -------------------------------------------------------------------
 
 
 class _Metric(Protocol):
-    """The public interface of ``torchmetrics.Metric`` that is used here."""
+    """The subset of ``torchmetrics.Metric``'s public interface that we use."""
 
     device: torch.device
     process_group: object
@@ -120,7 +123,10 @@ class _Metric(Protocol):
 
 
 def guard_metrics() -> None:
-    """Wrap ``Metric.sync``, if torchmetrics is in use. Call this when ranks share a sample."""
+    """Add the double-counting check to ``Metric.sync`` if torchmetrics has been imported.
+
+    Call this whenever a sample is split across ranks.
+    """
     metric_class = getattr(sys.modules.get("torchmetrics"), "Metric", None)
     if metric_class is None or not dist.is_initialized():
         return
@@ -142,7 +148,7 @@ def _wrap_sync(original: Callable[..., None]) -> Callable[..., None]:
         gather = arguments.get("dist_sync_fn")
         if isinstance(gather, _GatherFromReplicas) and dist.is_initialized():
             if len(gather.find_ranks()) == 1:
-                return  # Some metrics misread states that were gathered from a single rank.
+                return  # Some metrics misinterpret states gathered from just one rank.
             if not _has_only_tensors(metric):
                 raise gather.unsupported(f"{type(metric).__name__} gathers some states by itself")
         if _gathers_tensors_by_default(metric, arguments):
@@ -162,13 +168,13 @@ def _gathers_tensors_by_default(metric: _Metric, arguments: CallArguments) -> bo
 
 
 def _has_only_tensors(metric: _Metric) -> bool:
-    """Return whether all states pass through ``dist_sync_fn``. Masks in tuples would not."""
+    """Return whether every state goes through ``dist_sync_fn`` (masks stored as tuples don't)."""
     states = pytree.tree_leaves(metric.metric_state)
     return all(isinstance(state, Tensor) for state in states)
 
 
 def _sync_and_check(metric: _Metric, sync_with: Callable[[GatherState], None]) -> None:
-    """Gather the states as usual, and raise if leaving out duplicates would change the result."""
+    """Gather the states as usual, but raise if dropping duplicates would change the result."""
     gathered: list[list[Tensor]] = []
 
     def gather_and_remember(state: Tensor, **_: object) -> list[Tensor]:
@@ -176,7 +182,7 @@ def _sync_and_check(metric: _Metric, sync_with: Callable[[GatherState], None]) -
         return list(gathered[-1])
 
     def combine(ranks: Sequence[int]) -> None:
-        """Synchronize with the remembered states of some ranks, without communicating."""
+        """Sync the metric using the states we saved for ``ranks``, without communicating."""
         selected = ([states[rank] for rank in ranks] for states in gathered)
         sync_with(lambda _state, **_: next(selected))
 
@@ -190,7 +196,7 @@ def _sync_and_check(metric: _Metric, sync_with: Callable[[GatherState], None]) -
 
     with_duplicates = _snapshot(metric)
     metric.unsync()
-    if len(distinct_ranks) == 1:  # This rank's own state is that of all.
+    if len(distinct_ranks) == 1:  # Every rank has the same state, so the local one is enough.
         without_duplicates = _snapshot(metric)
     else:
         combine(distinct_ranks)
@@ -210,10 +216,10 @@ def _sync_and_check(metric: _Metric, sync_with: Callable[[GatherState], None]) -
 
 
 def _without_duplicates(gathered: Sequence[Sequence[Tensor]]) -> list[int]:
-    """Return the ranks that remain if all states are repeated equally often.
+    """Return one rank per replica, assuming that all replicas have the same number of ranks.
 
-    The states A, A, B, B, B, B are those of three pairs, two of which happen to agree. The result
-    is then 0, 2 and 3. For A, A, B, it is all three ranks.
+    For example, the states A, A, B, B, B, B come from three pairs of ranks, two of which happen to
+    have the same state, so we return ranks 0, 2 and 3. For A, A, B, we return all three ranks.
     """
     ranks_by_state = defaultdict(list)
     for rank, states in enumerate(zip(*gathered, strict=True)):
@@ -226,7 +232,7 @@ def _without_duplicates(gathered: Sequence[Sequence[Tensor]]) -> list[int]:
 
 
 def _snapshot(metric: _Metric) -> _Metric:
-    """Return a copy with states of its own, because computing a metric may modify it."""
+    """Copy a metric and clone its states, because ``compute`` may modify them."""
     snapshot = copy.copy(metric)
     for name, state in metric.metric_state.items():
         setattr(snapshot, name, pytree.tree_map(Tensor.clone, full_tensor(state)))
@@ -237,13 +243,16 @@ def _have_same_result(with_duplicates: _Metric, without_duplicates: _Metric) -> 
     first = _compute(with_duplicates)
     try:
         second = _compute(without_duplicates)
-    except ValueError:  # The metric has enough samples only because of the duplicates.
+    except ValueError:  # Without the duplicates, the metric doesn't have enough samples.
         return False
     return len(first) == len(second) and all(map(_is_close, first, second))
 
 
 def _compute(metric: _Metric) -> list[object]:
-    """Return the leaves of a result. The method of the instance would synchronize again."""
+    """Return the leaves of the metric's result.
+
+    We call the class's ``compute``, because the instance's would synchronize the states again.
+    """
     with _preserve_random_state(metric.device):
         result = type(metric).compute(metric)
     leaves: list[object] = pytree.tree_leaves(result)
@@ -257,13 +266,14 @@ def _is_close(first: object, second: object) -> bool:
     second_values = torch.as_tensor(second).flatten().to(first_values)
     if first_values.shape != second_values.shape:
         return False
-    # Metrics compute in float32, and the order of their sums changes with the number of ranks.
+    # Allow some tolerance: metrics use float32, and the summation order depends on the number of
+    # ranks.
     return torch.allclose(first_values, second_values, rtol=1e-4, atol=0, equal_nan=True)
 
 
 @contextmanager
 def _preserve_random_state(device: torch.device) -> Iterator[None]:
-    """Undo what a block draws from the global generators of torch, NumPy and Python."""
+    """Restore the global PyTorch, NumPy and Python RNG states when the block exits."""
     python_state = random.getstate()
     numpy_state = np.random.get_state()
     accelerators = [] if device.type == "cpu" else [device]

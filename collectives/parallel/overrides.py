@@ -1,4 +1,4 @@
-"""Replaces a method of one module, such that copies and other libraries' wrappers keep working."""
+"""Overrides a method on one module without breaking copying or other libraries' wrappers."""
 
 from __future__ import annotations
 
@@ -15,25 +15,25 @@ from ..errors import ArgumentError
 from ._core import disable_compile, inline_or_skip
 from .arguments import CallArguments, Parameters
 
-# This attribute of a module is pickled and deep-copied with it.
+# The attribute that stores a module's overrides. It's pickled and deep-copied with the module.
 _OVERRIDES = "_parallel_overrides"
-# While accelerate has wrapped forward for mixed precision, this attribute holds the former method.
+# The attribute where accelerate saves the original forward when it wraps it for mixed precision.
 _UNWRAPPED_FORWARD = "_original_forward"
 
 
 class Override:
-    """Takes the place of one method of one module. Subclasses define ``__call__``.
+    """Replaces one method on one module instance. Subclasses implement ``__call__``.
 
-    A hook would not do, because PEFT and others call ``forward`` directly. Neither would a bound
-    method, which pickle replaces by the method of the class. Other libraries expect a bound method
-    nevertheless: accelerate takes ``forward`` apart, wraps its function, and binds it again. This
-    class therefore imitates one.
+    We can't use a hook, because PEFT and other libraries call ``forward`` directly. We can't use a
+    bound method either, because pickling would replace it with the class's method. However, other
+    libraries expect a bound method: accelerate, for example, extracts the function from
+    ``forward``, wraps it and rebinds it. So this class imitates a bound method.
 
-    ``__call__`` must pass its call on to ``original`` while the conversion is paused.
+    While the conversion is paused, ``__call__`` must simply forward the call to ``original``.
 
     Attributes:
-        original: The method that has been replaced, which may be another override.
-        parameters: The parameters of that method.
+        original: The method that was replaced, which may be another override.
+        parameters: That method's parameters.
     """
 
     def __init__(self, module: nn.Module, name: str) -> None:
@@ -49,23 +49,23 @@ class Override:
         self._key = -1
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        """Run in the place of the method."""
+        """Run instead of the original method."""
         raise NotImplementedError
 
     __code__ = __call__.__code__  # torch.export reads a file name and a line number from it.
 
     @disable_compile
     def bind(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> CallArguments:
-        """Name the arguments of a call of the method."""
+        """Map a call's arguments to the original method's parameter names."""
         return self.parameters.bind(args, kwargs)
 
     @inline_or_skip
     def call_original(self, arguments: CallArguments) -> Any:
-        """Call the method that has been replaced."""
+        """Call the original method."""
         return self.original(*arguments.args, **arguments.kwargs)
 
     def install(self) -> None:
-        """Replace the method."""
+        """Replace the module's method with this override."""
         overrides = vars(self.module).setdefault(_OVERRIDES, {})
         self._key = max(overrides, default=-1) + 1
         overrides[self._key] = self
@@ -73,7 +73,7 @@ class Override:
         vars(self.module)["__getstate__"] = partial(_state_with_overrides, self.module)
 
     def remove(self) -> None:
-        """Put the method back, unless someone else has wrapped this override in the meantime."""
+        """Restore the original method, unless other code has since wrapped this override."""
         attributes = vars(self.module)
         if not self._is_same_as(attributes.get(self.name)):
             return
@@ -86,7 +86,7 @@ class Override:
             del attributes["__getstate__"]
 
     def _is_same_as(self, method: object) -> bool:
-        """Return whether a method is this override, or its function after it was bound again."""
+        """Return whether ``method`` is this override, or a rebound version of its ``__func__``."""
         if not inspect.ismethod(method):
             return method is self
         function = method.__func__
@@ -94,7 +94,7 @@ class Override:
 
     @property
     def __signature__(self) -> inspect.Signature:
-        # generate() and the Trainer choose the arguments that they pass by the signature.
+        # generate() and the Trainer inspect the signature to decide which arguments to pass.
         return inspect.signature(self.original)
 
     @property
@@ -105,15 +105,17 @@ class Override:
     def __func__(self) -> _UnboundOverride:
         return _UnboundOverride(self)
 
-    # Code that strips decorators expects to end at an unbound function, and must not go past us.
+    # Code that unwraps decorators expects to end up with an unbound function. Give it ours, so that
+    # it doesn't bypass the override.
     __wrapped__ = __func__
 
 
 class _UnboundOverride:
-    """The function of an :class:`Override`, which takes the module as its first argument.
+    """The ``__func__`` of an :class:`Override`, which takes the module as its first argument.
 
-    A deep copy of a module shares the functions of its methods. This object therefore finds the
-    override through the module that it is given, or else the copy would run the original's weights.
+    Deep-copying a module doesn't copy the functions behind its bound methods. So we look up the
+    override on the module that's passed in. Otherwise, the copy would run with the original
+    module's weights.
     """
 
     def __init__(self, override: Override) -> None:
@@ -130,11 +132,11 @@ class _UnboundOverride:
     __code__ = Override.__code__
 
 
-# ---- methods that others have wrapped, and their copies ------------------------------------------
+# ---- copying and pickling methods that other libraries have wrapped ------------------------------
 
 
 class _PicklableMethod(partial[Any]):
-    """A bound method that pickle stores as it is, instead of looking up its name in the class."""
+    """A bound method that's pickled with its function, instead of being looked up by name."""
 
 
 def _picklable(method: Callable[..., Any]) -> Callable[..., Any]:
@@ -144,7 +146,7 @@ def _picklable(method: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _as_method(original: Callable[..., Any]) -> Callable[..., Any]:
-    """Return the ``original`` of an override as it was before, so that others can take it apart."""
+    """Turn an override's ``original`` back into a real method, so other libraries can unwrap it."""
     if isinstance(original, _MixedPrecisionForward):
         original = original.current()
     if isinstance(original, _PicklableMethod):
@@ -153,10 +155,11 @@ def _as_method(original: Callable[..., Any]) -> Callable[..., Any]:
 
 
 class _MixedPrecisionForward:
-    """Calls a ``forward`` that accelerate had wrapped in autocast before the model was converted.
+    """Calls a ``forward`` that accelerate wrapped in autocast before the model was converted.
 
-    ``unwrap_model(model, keep_fp32_wrapper=False)`` cannot reach a wrapper below an override. It
-    does delete its attribute from the module, and from then on this object skips the wrapper.
+    ``unwrap_model(model, keep_fp32_wrapper=False)`` can't remove the autocast wrapper once an
+    override sits on top of it. It does still delete ``_original_forward`` from the module, so we
+    skip the wrapper whenever that attribute is gone.
     """
 
     def __init__(self, module: nn.Module) -> None:
@@ -177,15 +180,16 @@ class _MixedPrecisionForward:
         return inspect.signature(self.unwrapped)
 
     def __getstate__(self) -> dict[str, object]:
-        # The wrapper cannot be pickled, and pickle drops it from a model that is not converted too.
+        # The wrapper isn't picklable, so we drop it. The same happens when pickling an unconverted
+        # model.
         return {**vars(self), "wrapped": _Substitute(self.wrapped, when_pickled=self.unwrapped)}
 
 
 def _state_with_overrides(module: nn.Module) -> dict[str, object]:
-    """Take the place of ``__getstate__`` in a module that has overrides.
+    """Implement ``__getstate__`` for a module that has overrides.
 
-    Accelerate replaces an override by a real bound method. Pickle would store only the name of that
-    method, so the loaded model would silently run the method of its class, without the conversion.
+    Accelerate replaces our override with a real bound method, which pickle would store by name
+    only. The unpickled model would then silently call its class's method and lose the conversion.
     """
     state: dict[str, object] = type(module).__getstate__(module)
     overrides: dict[int, Override] = vars(module)[_OVERRIDES]
@@ -200,14 +204,14 @@ def _state_with_overrides(module: nn.Module) -> dict[str, object]:
 
 
 class _Substitute:
-    """An entry of a state, which ``deepcopy`` turns into one function and pickle into another."""
+    """A state entry that becomes one function when deep-copied, and another when pickled."""
 
     def __init__(self, function: Callable[..., Any], *, when_pickled: Callable[..., Any]) -> None:
         self.function = function
         self.when_pickled = when_pickled
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        """Call the function. A shallow copy contains this object itself."""
+        """Call the function. A shallow copy keeps this object, so it has to be callable."""
         return self.function(*args, **kwargs)
 
     def __deepcopy__(self, memo: dict[int, object]) -> Callable[..., Any]:
@@ -218,7 +222,7 @@ class _Substitute:
 
 
 class _CopiedStateHook(_Substitute):
-    """The ``__getstate__`` of a shallow copy, which would return the state of the original."""
+    """A shallow copy's ``__getstate__``. It raises rather than return the original's state."""
 
     def __call__(self, *_args: Any, **_kwargs: Any) -> Any:
         raise ArgumentError(

@@ -1,4 +1,4 @@
-"""Assigns tokens to ranks. All context-parallel models share this code."""
+"""Assigns tokens to ranks. This code is shared by all context-parallel models."""
 
 from __future__ import annotations
 
@@ -35,14 +35,14 @@ if TYPE_CHECKING:
     from .axes import Axis
 
 _OPERATION = "context_parallel"
-_COMPARED_VALUES = 4096  # Ranks compare this many elements of each floating-point tensor.
+_COMPARED_VALUES = 4096  # Number of elements per float tensor to compare across ranks.
 
 
 class SequenceConversion(Conversion):
-    """The conversion of a model whose sequences are sharded along one mesh axis, or along two.
+    """A conversion that shards a model's sequences along one or two mesh axes.
 
     Attributes:
-        was_called: Whether the model has made a sharded call.
+        was_called: Whether the model has run at least one sharded call.
     """
 
     def __init__(self, model: nn.Module, exchange: Exchange, axes: Sequence[Axis]) -> None:
@@ -51,20 +51,20 @@ class SequenceConversion(Conversion):
 
     @property
     def ring_group(self) -> Group:
-        """The ranks along the first axis, around which keys and values travel."""
+        """The ranks along the first axis, which pass keys and values around a ring."""
         return self._groups().ring
 
     @property
     def group(self) -> Group:
-        """All ranks that share a sequence with this one."""
+        """All ranks that share a sequence with this rank."""
         return self._groups().full
 
     def _groups(self) -> _Groups:
-        # The Exchange may be bound to another job later, so the result is not kept in this object.
+        # Don't cache the result on self, because the Exchange may later be bound to another job.
         return _find_groups(self.exchange.topology, self.exchange.rank, *self.axes)
 
     def split(self, seq_len: int) -> Split | None:
-        """Return the owners of the tokens, or None if a sequence of this length is not sharded."""
+        """Return which rank owns each token, or None if sequences of this length aren't sharded."""
         groups = self._groups()
         split = split_tokens(groups.full, groups.ring, seq_len)
         is_single_rank = len(split.counts) == 1
@@ -74,16 +74,17 @@ class SequenceConversion(Conversion):
         return split
 
     def layout(self, seq_len: int, dim: int) -> Layout:
-        """Return the layout of a tensor that has the tokens in the negative dimension ``dim``."""
+        """Return the layout for a tensor whose token dimension is ``dim`` (a negative index)."""
         split = self.split(seq_len)
         if split is None:
             return Layout(self.exchange, {})
         return Layout(self.exchange, {dim: split})
 
     def shard(self, x: Tensor, dim: int = 1) -> Tensor:
-        """Shard the dimension of a tensor that holds the tokens.
+        """Shard a tensor along its token dimension.
 
-        A tensor that is already sharded, as by ``from_local``, has its rows moved to their owners.
+        If the tensor is already sharded (e.g. by ``from_local``), its tokens are redistributed to
+        the ranks that should own them.
         """
         negative_dim = dim % x.dim() - x.dim()
         layout = self.layout(x.size(dim), negative_dim)
@@ -97,7 +98,7 @@ class SequenceConversion(Conversion):
             return x
 
     def begin_call(self, batch: Sequence[Tensor]) -> None:
-        """Check that the ranks agree on batch and weights, and share their random state."""
+        """Check that all ranks have the same batch and weights, and sync their random state."""
         exchange = self.exchange
         if is_capturing():
             raise rank_error(
@@ -114,7 +115,7 @@ class SequenceConversion(Conversion):
         tensors = [*batch, sample_weights(self.model)]
         fingerprints = _copy_to_host([_fingerprint(x) for x in tensors])
         if not is_replicated(fingerprints, exchange, self.axes, self.operation):
-            # A second comparison, without the weights, tells which of the two differs.
+            # Compare again without the weights to find out whether the batch or the weights differ.
             check_same_sample(fingerprints[:-1], exchange, self.axes, self.operation)
             raise different_weights(exchange, self.operation)
         share_random_state(exchange, self.axes, exchange.device)
@@ -123,7 +124,7 @@ class SequenceConversion(Conversion):
 
 
 class _Groups(NamedTuple):
-    """The ranks that share a sequence, those among them that form a ring, and their mesh axes."""
+    """The ranks that share a sequence, the subset that forms this rank's ring, and their axes."""
 
     full: Group
     ring: Group
@@ -146,17 +147,18 @@ def _find_groups(topology: Topology, rank: int, *axes: Axis) -> _Groups:
 
 @lru_cache(maxsize=1024)
 def split_tokens(group: Group, ring_group: Group, seq_len: int) -> Split:
-    """Deal the tokens around the ring in zigzag order, and divide each run along the other axis.
+    """Assign tokens to ring positions in zigzag order, then split each run along the other axis.
 
-    Take 16 tokens on a 2 x 2 mesh whose first axis is the ring. The ring's positions own the runs
-    0-3, 4-11 and 12-15 in the order 0, 1, 0. Each run is then halved between the two ranks at that
-    position, so the ranks 0, 1, 2, 3, 0, 1 own 2, 2, 4, 4, 2, 2 tokens.
+    For example, take 16 tokens on a 2 x 2 mesh whose first axis is the ring. The runs 0-3, 4-11 and
+    12-15 go to ring positions 0, 1 and 0. Each run is then split in half between the two ranks at
+    that position, so ranks 0, 1, 2, 3, 0, 1 get 2, 2, 4, 4, 2, 2 tokens respectively.
     """
     ring = Split.even(ring_group, seq_len, zigzag=True)
     if group == ring_group:
         return ring
 
-    # The following arrays have one row per run of the ring, and one column per piece of a run.
+    # In the arrays below, each row is one of the ring's runs and each column is a piece of that
+    # run.
     pieces = len(group.ranks) // len(ring_group.ranks)
     bounds = ring.lengths[:, None] * np.arange(pieces + 1) // pieces
     lengths = np.diff(bounds)
@@ -169,8 +171,8 @@ def split_tokens(group: Group, ring_group: Group, seq_len: int) -> Split:
 
 
 def _fingerprint(x: Tensor) -> Tensor:
-    """Return int64 values that are equal on the ranks that hold the same tensor."""
-    if isinstance(x, ShardedTensor):  # Its rows differ by design.
+    """Return an int64 fingerprint that matches across ranks if they have the same tensor."""
+    if isinstance(x, ShardedTensor):  # Shards are supposed to differ across ranks.
         return torch.empty(0, dtype=torch.int64, device=x.device)
     if x.is_complex():
         x = torch.view_as_real(x.resolve_conj())
@@ -182,7 +184,7 @@ def _fingerprint(x: Tensor) -> Tensor:
 
 
 def _copy_to_host(tensors: Sequence[Tensor]) -> list[Tensor]:
-    """Copy tensors of one dtype to the CPU with a single synchronization."""
+    """Copy tensors with the same dtype to the CPU, using a single synchronization."""
     device = tensors[0].device
     flat = torch.cat([x.flatten().to(device) for x in tensors])
     chunks = flat.cpu().split([x.numel() for x in tensors])

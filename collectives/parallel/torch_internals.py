@@ -1,6 +1,6 @@
-"""Wraps the private PyTorch APIs used here. Each use explains why no public API will do.
+"""Wraps the private PyTorch APIs that this package uses, and explains why each one is needed.
 
-Those that the core needs too are defined there, and imported through ``_core.py``.
+Private APIs that the core also needs are wrapped there and imported through ``_core.py``.
 """
 
 from __future__ import annotations
@@ -25,34 +25,36 @@ T = TypeVar("T", bound=torch.Tensor)
 
 # ---- autograd ------------------------------------------------------------------------------------
 
-# The functions that pack and unpack a tensor that autograd saves.
+# The pack and unpack hooks for tensors that autograd saves for backward.
 SavedTensorsHooks: TypeAlias = "tuple[Callable[[Tensor], object], Callable[[object], Tensor]]"
 
 
 def saved_tensors_hooks() -> SavedTensorsHooks | None:
-    """Return the innermost hooks for saved tensors, which public API can install but not query."""
+    """Return the innermost saved-tensor hooks. The public API can set them but can't query them."""
     hooks: SavedTensorsHooks | None = torch._C._autograd._top_saved_tensors_default_hooks(True)  # noqa: FBT003
     return hooks
 
 
-# The public way to compare storages reads their addresses, which wrapper subclasses refuse.
+# The public way to compare storages uses data pointers, which wrapper subclasses don't have.
 shares_storage: Callable[[Tensor, Tensor], bool] = torch._C._is_alias_of  # type: ignore[attr-defined]
 
 
 # ---- torch.compile -------------------------------------------------------------------------------
 
-# Dynamo compiles the functions that a thread calls while that thread has a callback. No public API
-# turns it back on where torch has turned it off, as inside a checkpoint.
+# Dynamo only compiles the functions a thread calls while that thread has a callback set. There's no
+# public API for restoring the callback after PyTorch clears it, e.g. inside an activation
+# checkpoint.
 _eval_frame = torch._C._dynamo.eval_frame
 
-# Returns this thread's callback, or None. A Python function in its place would itself be compiled.
+# Returns this thread's callback, or None. We can't wrap it in a Python function, because Dynamo
+# would compile the wrapper.
 active_compiler: Callable[[], DynamoCallback] = _eval_frame.get_eval_frame_callback
 
 
 def call_with_compiler(
     compiler: DynamoCallback, function: Callable[..., object], /, *args: object, **kwargs: object
 ) -> object:
-    """Call a function under a result of ``active_compiler``, in code that is not being compiled."""
+    """From uncompiled code, call a function with a callback returned by ``active_compiler``."""
     previous = _eval_frame.set_eval_frame(compiler)
     try:
         return function(*args, **kwargs)
@@ -64,7 +66,7 @@ def call_with_compiler(
 
 
 def module_hooks(modules: Sequence[torch.nn.Module]) -> list[dict[int, Any]]:
-    """Return the dictionaries of all hooks that run for these modules. No public API lists them."""
+    """Return every hook dict that applies to these modules. There's no public API for this."""
     dictionaries = []
     for kind in ("forward_pre_hooks", "forward_hooks", "backward_pre_hooks", "backward_hooks"):
         dictionaries.append(getattr(torch.nn.modules.module, f"_global_{kind}"))
@@ -74,18 +76,18 @@ def module_hooks(modules: Sequence[torch.nn.Module]) -> list[dict[int, Any]]:
 
 # ---- tensor subclasses ---------------------------------------------------------------------------
 
-# PyTorch documents wrapper subclasses and __torch_dispatch__, but all of their tools are private.
+# PyTorch documents wrapper subclasses and __torch_dispatch__, but the APIs for them are private.
 
 disable_subclass_functions = torch._C.DisableTorchFunctionSubclass
 _DispatchKey = torch._C.DispatchKey
 
-# The types of `aten.sum.default` and of `aten.sum`.
+# The types of `aten.sum.default` and `aten.sum`, respectively.
 Operator: TypeAlias = torch._ops.OpOverload
 OperatorPacket: TypeAlias = torch._ops.OpOverloadPacket
 
 
 class PrivateAten:
-    """The operators with a leading underscore. Public functions reach a subclass through them."""
+    """Private ATen operators. Calls to public functions reach a tensor subclass as these ops."""
 
     conj = torch.ops.aten._conj
     conj_physical = torch.ops.aten._conj_physical
@@ -108,10 +110,12 @@ class PrivateAten:
 
 
 def restrict_data_assignment(cls: type[Tensor]) -> torch.library.Library:
-    """Make ``x.data = y`` raise if only one side is a ``cls``, while the result is alive.
+    """Make ``x.data = y`` raise an error if exactly one of the two tensors is a ``cls``.
 
-    It would give a plain tensor a null pointer, and calls no hook of ``y``. It does call one
-    operator, which is intercepted under a dispatch key that plain tensors do not have.
+    The check stays active for as long as the returned library is alive. Without it, the assignment
+    would leave a plain tensor with a null data pointer. The assignment doesn't trigger any of
+    ``y``'s hooks, but it does call one operator, which we intercept using a dispatch key that plain
+    tensors don't have.
     """
     name = "aten::_has_compatible_shallow_copy_type"
     key = "PythonTLSSnapshot"
@@ -133,7 +137,10 @@ def restrict_data_assignment(cls: type[Tensor]) -> torch.library.Library:
 
 
 def _has_compatible_shallow_copy_type(_keys: object, x: Tensor, y: Tensor) -> Any:
-    """Run the operator's only implementation. torch 2.8 cannot return a kernel that is replaced."""
+    """Run the operator's only implementation.
+
+    This is for torch 2.8, which can't return the kernel that we're replacing.
+    """
     with torch._C.DisableTorchFunction():  # A subclass would dispatch the operator again.
         return torch.ops.aten._has_compatible_shallow_copy_type.default.decompose(x, y)
 
@@ -146,22 +153,23 @@ def make_wrapper_subclass(
     dtype: torch.dtype,
     device: torch.device,
 ) -> T:
-    """Return a tensor without memory. Code that asks for its address raises an error."""
+    """Create a tensor with no backing memory. Accessing its data pointer raises an error."""
     x = torch.Tensor._make_wrapper_subclass(cls, shape, stride, offset, dtype=dtype, device=device)
     torch._C._set_throw_on_mutable_data_ptr(x)
     return x
 
 
 def set_lazy_flags(x: Tensor, *, is_conj: bool, is_neg: bool) -> None:
-    """Mark a new wrapper as a view that conjugates or negates what it reads."""
+    """Set the lazy conjugation and negation bits on a new wrapper tensor."""
     torch._C._set_conj(x, is_conj)
     torch._C._set_neg(x, is_neg)
 
 
 def call_inside_torch_dispatch(function: Callable[[], R]) -> R:
-    """Call a function without autograd and ``__torch_function__``, but with conjugate views.
+    """Call a function with autograd and ``__torch_function__`` off, and conjugate views enabled.
 
-    Every operation on a sharded tensor comes here, and ``torch.no_grad`` makes seven Python calls.
+    This runs for every operation on a sharded tensor, so we avoid ``torch.no_grad``, which makes
+    seven Python calls.
     """
     is_grad_enabled = torch.is_grad_enabled()
     torch._C._set_grad_enabled(False)  # noqa: FBT003
@@ -177,12 +185,12 @@ def call_inside_torch_dispatch(function: Callable[[], R]) -> R:
 
 
 def track_views() -> AbstractContextManager[object]:
-    """Let views share the version counter of their base inside ``__torch_dispatch__``."""
+    """Let views created inside ``__torch_dispatch__`` share their base's version counter."""
     return torch._C._SetExcludeDispatchKeyGuard(_DispatchKey.ADInplaceOrView, False)  # noqa: FBT003
 
 
 def is_composite(operator: Operator) -> bool:
-    """Return whether eager mode defines an operator by other operators, rather than by kernels."""
+    """Return whether eager mode implements an operator with other operators instead of kernels."""
     key = _DispatchKey.CompositeImplicitAutograd
     name = operator.name()
     has_kernel = torch._C._dispatch_has_kernel_for_dispatch_key
@@ -190,12 +198,15 @@ def is_composite(operator: Operator) -> bool:
 
 
 def call_composite(operator: Operator, /, *args: Any, **kwargs: Any) -> Any:
-    """Run that definition. ``operator.decompose`` prefers the compiler's, whose results differ."""
+    """Run a composite operator's eager implementation.
+
+    ``operator.decompose`` prefers the compiler's decomposition, which gives different results.
+    """
     return operator._op_dk(_DispatchKey.CompositeImplicitAutograd, *args, **kwargs)
 
 
 def decomposition(operator: Operator) -> Callable[..., Any]:
-    """Return the definition of an operator by simpler ones that ``torch.compile`` uses."""
+    """Return the decomposition that ``torch.compile`` uses for an operator."""
     return torch._decomp.decomposition_table[operator]
 
 
@@ -211,8 +222,8 @@ def has_out_argument(operator: Operator) -> bool:
 
 @lru_cache(maxsize=4096)
 def _arguments(operator: Operator) -> dict[str, bool]:
-    """Map the names of an operator's arguments to whether it writes to them."""
-    # The schemas of the batch norm operators do not declare that they update their statistics.
+    """Map each of an operator's argument names to whether the operator modifies that argument."""
+    # Batch norm operators update their running statistics, but their schemas don't declare it.
     undeclared = () if "backward" in operator.__name__ else ("running_mean", "running_var")
     return {a.name: a.is_write or a.name in undeclared for a in operator._schema.arguments}
 
@@ -220,7 +231,7 @@ def _arguments(operator: Operator) -> dict[str, bool]:
 def named_arguments(
     operator: Operator, args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> dict[str, Any]:
-    """Return the arguments of a call by name. Those that have their default value may be absent."""
+    """Return a call's arguments by name. Arguments left at their default may be missing."""
     return dict(zip(_arguments(operator), args, strict=False), **kwargs)
 
 
@@ -234,10 +245,10 @@ def written_arguments(
 
 @lru_cache
 def without_torch_function_check(function: Any) -> Callable[..., Any]:
-    """Return a copy of a Python function of torch that does not call ``__torch_function__``.
+    """Return a copy of one of PyTorch's Python functions that skips ``__torch_function__``.
 
-    The functions that it calls still do. ``torch.overrides.redispatch_function`` has this effect,
-    but torch 2.9 lacks it.
+    Any functions that it calls still dispatch normally. ``torch.overrides.redispatch_function``
+    does the same thing, but isn't available in torch 2.9.
     """
     checks = [name for name in function.__globals__ if name.startswith("has_torch_function")]
     namespace = function.__globals__ | dict.fromkeys(checks, lambda *_: False)
@@ -247,10 +258,10 @@ def without_torch_function_check(function: Any) -> Callable[..., Any]:
 
 
 def pass_weight_of_l1_loss(cls: type[Tensor]) -> None:
-    """Make ``F.l1_loss`` pass its ``weight`` to the ``__torch_function__`` of ``cls``.
+    """Make ``F.l1_loss`` pass its ``weight`` argument to ``cls.__torch_function__``.
 
-    As of version 2.16, torch lists the weight among the arguments that may override the function,
-    but leaves it out of the call. A weighted loss would silently become an unweighted one.
+    As of version 2.16, PyTorch checks ``weight`` for a ``__torch_function__`` override but doesn't
+    pass it to the handler. Without this patch, a weighted loss would silently become unweighted.
     """
     namespace = vars(torch.nn.functional)
     original = namespace["handle_torch_function"]
@@ -270,9 +281,9 @@ def pass_weight_of_l1_loss(cls: type[Tensor]) -> None:
 
 
 def is_unobserved_parameter(x: Tensor) -> bool:
-    """Return whether ``x`` is a parameter whose gradient no hook sees before DDP or FSDP does.
+    """Return whether ``x`` is a parameter with no hooks that see its gradient before DDP or FSDP.
 
-    During forward, FSDP1 replaces parameters by views of a flat one.
+    Views of a flat parameter count too, since FSDP1 swaps them in during the forward pass.
     """
     is_parameter = isinstance(x, torch.nn.Parameter) or hasattr(x._base, "_is_flat_param")
     return is_parameter and not x._backward_hooks
@@ -280,7 +291,7 @@ def is_unobserved_parameter(x: Tensor) -> bool:
 
 @contextmanager
 def preserve_fsdp_forward_order(model: torch.nn.Module) -> Iterator[None]:
-    """Make FSDP2 forget the forward passes in this block, or backward would prefetch for them."""
+    """Hide this block's forward passes from FSDP2, so that backward doesn't prefetch for them."""
 
     def orders() -> dict[int, list[Any]]:
         modules: list[Any] = [m for m in model.modules() if hasattr(m, "_get_fsdp_state")]

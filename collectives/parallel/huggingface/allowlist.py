@@ -1,4 +1,4 @@
-"""Recognizes library code that may see local tensors because it treats all tokens the same."""
+"""Identifies library code that's safe to run on local tensors, as it treats all tokens the same."""
 
 from __future__ import annotations
 
@@ -13,9 +13,10 @@ from ..torch_internals import is_unobserved_parameter, module_hooks
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
-# The hooks and decorators of these packages treat each token independently.
+# Hooks and decorators from these packages process each token independently.
 _WRAPPERS = ("accelerate.", "collectives.", "deepspeed.", "torch.", "transformers.")
-# Classes from these modules keep no statistics of activations, and draw random numbers per token.
+# Classes from these modules don't track activation statistics, and any random numbers they use are
+# generated per token.
 _ALLOWLISTED_MODULES = (
     "abc.",
     "bitsandbytes.",
@@ -33,26 +34,26 @@ _TRUSTED = (*_ALLOWLISTED_MODULES, *_WRAPPERS)
 
 
 def is_from_transformers(function: object) -> bool:
-    """Return whether transformers defines a function, as opposed to a user who has replaced it."""
+    """Return whether a function comes from transformers, rather than being a user's replacement."""
     return _origin(function).startswith("transformers.")
 
 
 def is_trusted(function: object) -> bool:
-    """Return whether a function belongs to a library that may see local tensors."""
+    """Return whether a function comes from a library that's safe to run on local tensors."""
     return _origin(function).startswith(_TRUSTED)
 
 
 def is_allowlisted(root: nn.Module) -> bool:
     """Return whether only library code can see the activations and gradients inside a module."""
     modules = list(root.modules())
-    inner_modules = modules[1:]  # The hooks of the root run outside of its forward.
+    inner_modules = modules[1:]  # The root's hooks run outside its forward, so they don't count.
     if any(user_hooks(inner_modules)):
         return False
     return all(map(_is_allowlisted_module, modules))
 
 
 def _is_allowlisted_module(module: nn.Module) -> bool:
-    """Like :func:`is_allowlisted`, but ignore the hooks and children of the module."""
+    """Like :func:`is_allowlisted`, but ignore the module's hooks and children."""
     cls: type = type(module)
     if not _is_allowlisted_class(cls):
         return False
@@ -69,12 +70,12 @@ def _is_allowlisted_module(module: nn.Module) -> bool:
         *module.buffers(recurse=False),
     ]
     for attribute in attributes:
-        # This may be an activation function, for example.
+        # A callable attribute could be user code, such as a custom activation function.
         if callable(attribute) and not is_trusted(attribute):
             return False
         if not isinstance(attribute, Tensor):
             continue
-        # Its gradient would be a partial sum, which only DDP or FSDP may see.
+        # The local gradient would only be a partial sum, so nothing but DDP or FSDP may see it.
         if attribute.requires_grad and not is_unobserved_parameter(attribute):
             return False
     return True
@@ -101,7 +102,7 @@ def _wrapped_function(function: object) -> object | None:
 
 @lru_cache(maxsize=1024)
 def _is_allowlisted_method(forward: Callable[..., object]) -> bool:
-    """Remember the answer for the ``forward`` of a class. A patched one is another function."""
+    """Cache the result for a class's ``forward``. Patching the method changes the cache key."""
     return is_allowlisted_forward(forward)
 
 
@@ -111,7 +112,7 @@ def _is_allowlisted_class(cls: type) -> bool:
 
 
 def _origin(function: object) -> str:
-    """Return the module that defines a function or class, followed by a dot."""
+    """Return the name of the module that defines a function or class, with a trailing dot."""
     if isinstance(function, partial):
         function = function.func
     # functools.wraps overwrites __module__, but not the globals.
@@ -123,7 +124,7 @@ def _origin(function: object) -> str:
 def user_hooks(
     modules: Sequence[nn.Module],
 ) -> Iterator[tuple[dict[int, Callable[..., object]], int]]:
-    """Yield the dictionary and key of each hook on these modules that no framework registered."""
+    """Yield (hook dict, key) for each hook on these modules that doesn't come from a framework."""
     for hooks in filter(None, module_hooks(modules)):
         for key, hook in hooks.items():
             if not _origin(hook).startswith(_WRAPPERS):

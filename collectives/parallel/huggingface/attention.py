@@ -1,8 +1,9 @@
 """Computes ring and Ulysses attention for transformers models.
 
-The attention function of a model is wrapped. A call with a ``LazyMask`` or a ``LocalMask`` belongs
-to a sharded call of the model, and all others pass through. Because the mask is an ordinary
-argument of a layer, activation checkpointing replays it.
+We wrap the model's attention function. If the mask is a ``LazyMask`` or ``LocalMask``, the call is
+part of a sharded forward pass and we handle it. All other calls go straight to the original
+function. Since the mask is an ordinary layer argument, activation checkpointing passes it again
+when it recomputes the layer.
 """
 
 from __future__ import annotations
@@ -30,11 +31,12 @@ if TYPE_CHECKING:
 
     from .masks import Band
 
-    # It returns the output, of shape (batch_size, seq_len, heads, head_dim), and the weights.
+    # Returns the output, of shape (batch_size, seq_len, heads, head_dim), and the attention
+    # weights.
     AttentionFunction = Callable[..., tuple[Tensor, Tensor | None]]
 
-# Models pass these arguments down to every layer. They describe the whole batch, and SDPA ignores
-# them.
+# Arguments that models pass down to every layer. They describe the batch as a whole, and SDPA
+# ignores them.
 BATCH_ARGUMENTS = (
     "cu_seq_lens_k",
     "cu_seq_lens_q",
@@ -50,28 +52,28 @@ BATCH_ARGUMENTS = (
     "seq_idx",
     "shift_labels",
 )
-# As in SDPA, the mask determines the sliding window.
+# Options that ring attention supports. Like SDPA, it gets the sliding window from the mask.
 _RING_OPTIONS = (*BATCH_ARGUMENTS, "is_causal", "position_ids", "scaling", "sliding_window")
-_SINKS = "s_aux"  # The name under which transformers passes one attention sink per head.
-# All attention functions begin with these parameters, whatever they call them.
+_SINKS = "s_aux"  # The argument that transformers uses for its per-head attention sinks.
+# Every attention function starts with these parameters, although their names may vary.
 _PARAMETERS = assumed_parameters("eager_attention_forward")
 
 
 class Projections(NamedTuple):
-    """The inputs of attention, each of shape (batch_size, heads, seq_len, head_dim)."""
+    """The attention inputs, each of shape (batch_size, heads, seq_len, head_dim)."""
 
     query: Tensor
     key: Tensor
     value: Tensor
 
     def map(self, function: Callable[[Tensor], Tensor]) -> Projections:
-        """Apply a function to each of the three."""
+        """Apply a function to the query, key and value."""
         return Projections(function(self.query), function(self.key), function(self.value))
 
 
 @dataclass(frozen=True)
 class AttentionCall:
-    """A model's own attention function, and its arguments apart from query, key, value and mask."""
+    """A model's attention function, plus all its arguments except query, key, value and mask."""
 
     function: AttentionFunction
     module: nn.Module
@@ -79,20 +81,20 @@ class AttentionCall:
 
     @property
     def is_independent_along_heads(self) -> bool:
-        """Whether it is known how each tensor among the options relates to the heads."""
+        """Whether we know how to handle every tensor in ``options`` when splitting by head."""
         tensors = {name for name, x in self.options.items() if isinstance(x, Tensor)}
         return tensors <= {*BATCH_ARGUMENTS, "position_ids", _SINKS}
 
 
 @dataclass(frozen=True)
 class LocalMask:
-    """Replaces the mask in a layer that runs on local tensors, and computes their attention."""
+    """Replaces the mask in a layer that runs on local tensors, and computes its attention."""
 
     attend: Callable[[AttentionCall, Projections], Tensor]
 
 
 def intercept_attention(implementation: str, namespaces: Sequence[dict[str, Any]]) -> None:
-    """Wrap the function of an attention implementation. Each model defines "eager" for itself."""
+    """Wrap an implementation's attention function, plus each model's own "eager" function."""
     from transformers import AttentionInterface
 
     wrap = partial(intercepted, rule=_attention, applies=_has_sharded_mask)
@@ -112,13 +114,13 @@ def _has_sharded_mask(*args: object, **kwargs: object) -> bool:
 def _attention(
     function: AttentionFunction, /, *args: object, **kwargs: object
 ) -> tuple[Tensor, Tensor | None]:
-    """Take the place of an attention function in a sharded call."""
+    """Handle a call to the attention function during a sharded forward pass."""
     options = dict(_PARAMETERS.bind(args, kwargs))
     mask = options.pop("attention_mask", None)
     has_unknown_positionals = len(args) > len(_PARAMETERS.positional)
     has_inputs = options.keys() >= {"module", *Projections._fields}
     if has_unknown_positionals or not has_inputs or not isinstance(mask, LazyMask | LocalMask):
-        return function(*args, **kwargs)  # It builds the mask, and runs on sharded tensors.
+        return function(*args, **kwargs)  # This materializes the mask and runs on sharded tensors.
 
     module = options.pop("module")
     qkv = Projections(options.pop("query"), options.pop("key"), options.pop("value"))
@@ -145,12 +147,15 @@ def _attention(
 
 
 def output_layout(layout: Layout) -> Layout:
-    """Return the layout of the output of attention, in which the tokens precede the heads."""
+    """Return the attention output's layout, where the token dimension comes before the heads."""
     return layout.moved({-2: -3})
 
 
 def uses_ring(call: AttentionCall, qkv: Projections, recipe: MaskRecipe) -> bool:
-    """Choose the method. The ring reimplements SDPA, whereas Ulysses runs the model's function."""
+    """Return whether to use ring attention rather than Ulysses.
+
+    Ring attention reimplements SDPA, while Ulysses runs the model's own attention function.
+    """
     obstacle = _obstacle_to_ring(call, qkv, recipe)
     if obstacle is None:
         return True
@@ -165,7 +170,7 @@ def uses_ring(call: AttentionCall, qkv: Projections, recipe: MaskRecipe) -> bool
 
 
 def _obstacle_to_ring(call: AttentionCall, qkv: Projections, recipe: MaskRecipe) -> str | None:
-    """Name what the ring cannot reproduce, or return None."""
+    """Describe the feature that ring attention can't reproduce, or return None if there's none."""
     if recipe.implementation != "sdpa":
         return f"{recipe.implementation} attention"
     if not is_from_transformers(call.function):
@@ -179,14 +184,17 @@ def _obstacle_to_ring(call: AttentionCall, qkv: Projections, recipe: MaskRecipe)
 
 
 def _is_set(option: object) -> bool:
-    """Return whether an option has an effect, unlike ``dropout=0.0`` or ``softcap=None``."""
+    """Return whether an option is enabled. ``dropout=0.0`` and ``softcap=None`` aren't."""
     if isinstance(option, int | float):
         return bool(option)
     return option is not None
 
 
 def _agrees_with_band(call: AttentionCall, qkv: Projections, band: Band) -> bool:
-    """Return whether the module agrees with its mask, which SDPA would ignore if it is trivial."""
+    """Return whether the module's settings match its mask.
+
+    They must match because SDPA skips a trivial mask and relies on ``is_causal`` instead.
+    """
     is_causal = call.options.get("is_causal")
     if is_causal is None:
         is_causal = getattr(call.module, "is_causal", True)
@@ -195,7 +203,7 @@ def _agrees_with_band(call: AttentionCall, qkv: Projections, band: Band) -> bool
 
 
 def attend_on_ring(call: AttentionCall, qkv: Projections, recipe: MaskRecipe) -> Tensor:
-    """Attend with local tensors. With a second axis, each of its ranks takes some of the heads."""
+    """Run ring attention on local tensors. If there's a second axis, split the heads along it."""
     conversion = recipe.conversion
     band = recipe.band
     assert band is not None
@@ -230,16 +238,17 @@ def attend_on_ring(call: AttentionCall, qkv: Projections, recipe: MaskRecipe) ->
 
 
 def _split_within_position(ring: Split, second_axis: Split) -> Split:
-    """Return how the second axis shards the tokens of this rank's position on the ring."""
+    """Return how the tokens at this rank's ring position are split along the second axis."""
     lengths, (ring_owners, owners) = overlay([ring, second_axis])
     is_local = ring_owners == ring.group.position
     return Split(second_axis.group, owners[is_local], lengths[is_local])
 
 
 def attend_by_heads(call: AttentionCall, qkv: Projections, recipe: MaskRecipe) -> Tensor:
-    """Attend with sharded tensors: each rank runs the model's function on some of the heads."""
+    """Run Ulysses attention: each rank calls the model's function on a subset of the heads."""
     if not _divides_heads(call, qkv, recipe):
-        # The rules of sharded tensors keep the queries in place, and gather keys and values.
+        # Fall back to the sharded tensor rules, which leave the queries in place and gather the
+        # keys and values.
         output, _ = _run_original(call, qkv, recipe)
         return output
 
@@ -258,14 +267,14 @@ def _divides_heads(call: AttentionCall, qkv: Projections, recipe: MaskRecipe) ->
     if not call.is_independent_along_heads:
         return False
     if not is_from_transformers(call.function):
-        return False  # It may depend on the number of heads, like the slopes of ALiBi.
+        return False  # A custom function may depend on the head count, e.g. for ALiBi slopes.
     has_head_for_each_rank = qkv.query.size(1) >= len(recipe.conversion.group.ranks)
     runs_on_sharded_tensors = recipe.implementation in ("sdpa", "eager")
     return has_head_for_each_rank or not runs_on_sharded_tensors
 
 
 def _for_local_heads(call: AttentionCall, qkv: Projections, sinks: Tensor | None) -> AttentionCall:
-    """Adapt what the function reads from its module and its options to this rank's heads."""
+    """Return a copy of the call with the module and options adjusted for this rank's heads."""
     module = copy(call.module)
     vars(module)["num_key_value_groups"] = qkv.query.size(1) // qkv.key.size(1)
     if sinks is None:
@@ -284,11 +293,12 @@ def _run_original(
         (cast_query,) = autocast_inputs(qkv.query)
         mask = recipe.additive(cast_query.dtype)
     else:
-        # The function merges the bias with a boolean mask in its own way, which gives the tokens
-        # that see only padding another result.
+        # Keep the mask boolean. The function has its own way of merging it with the bias, and an
+        # additive mask would change the result for tokens that can only attend to padding.
         mask = recipe.original()
     options = call.options
     if mask is None and recipe.is_causal and "is_causal" in options:
-        # Such a module derives the option from the absence of a mask, but it has seen the lazy one.
+        # These modules set is_causal only if there's no mask. The module saw our lazy mask where it
+        # would normally see None, so we have to set the option ourselves.
         options = options | {"is_causal": True}
     return call.function(call.module, *qkv, mask, **options)

@@ -1,4 +1,4 @@
-"""Recognizes the caches of keys, values and states, with which a model continues a sequence."""
+"""Recognizes the key-value and state caches that models use to continue a sequence."""
 
 from __future__ import annotations
 
@@ -7,16 +7,19 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-# Some recurrent models have caches of their own types, which only these names reveal.
+# Some recurrent models use custom cache types, which we can only identify by argument name.
 CACHE_NAMES = ("cache", "cache_params", "past_key_values", "state")
 
 
 class MissingCache:
-    """Stands for the cache of a sharded call. None would restart the sequence without an error."""
+    """A placeholder for the cache that a sharded call didn't fill.
+
+    If we returned None instead, passing it to the next call would silently restart the sequence.
+    """
 
 
 def find_caches(arguments: Mapping[str, object]) -> list[object]:
-    """Return the caches among the arguments of a call."""
+    """Return any caches in a call's arguments."""
     from transformers.cache_utils import Cache
 
     caches = []

@@ -1,7 +1,8 @@
-"""Keeps ``torch.compile`` working in layers whose attention breaks the graph.
+"""Keeps ``torch.compile`` working in layers where attention causes a graph break.
 
-Two things in transformers would otherwise make such a layer run eagerly: its gradient checkpoint,
-which Dynamo compiles either as one graph or not at all, and a decorator that all modules share.
+Without this module, two features of transformers would make these layers fall back to eager mode.
+One is activation checkpointing, since Dynamo compiles a checkpointed function either as a single
+graph or not at all. The other is a decorator that all of the modules share.
 """
 
 from __future__ import annotations
@@ -27,17 +28,17 @@ _CHECKPOINT = "_gradient_checkpointing_func"  # private transformers API
 
 def compile_only_callees(function: F) -> F:
     """Run a function eagerly, but let ``torch.compile`` compile the functions that it calls."""
-    skipped = inline_or_skip(function)  # Otherwise, Dynamo would examine every call again.
+    skipped = inline_or_skip(function)  # Otherwise, Dynamo would re-examine it on every call.
     return cast("F", torch.compiler.disable(skipped, recursive=False))
 
 
 @disable_compile
 def skip_deprecation_wrapper() -> None:
-    """Keep Dynamo from compiling the wrapper of ``deprecate_kwarg`` by itself.
+    """Stop Dynamo from compiling ``deprecate_kwarg``'s wrapper as a separate frame.
 
-    The model, its backbone, its layers and their attention all have this one function around their
-    ``forward``. After a graph break, they would share one recompile limit, and a second sequence
-    length would exceed it.
+    The same wrapper function decorates ``forward`` in the model, its backbone, its layers and their
+    attention modules. After a graph break, they would all count toward a single recompile limit,
+    and a second sequence length would be enough to exceed it.
     """
     inline_or_skip(_deprecation_wrapper())
 
@@ -52,11 +53,11 @@ def _deprecation_wrapper() -> Callable[..., object]:
 
 
 def intercept_checkpoint(layer: nn.Module) -> None:
-    """Wrap the checkpoint function of a layer, which the user may set or replace at any time."""
+    """Wrap a layer's activation checkpoint function, which the user may replace at any time."""
     checkpoint = vars(layer).get(_CHECKPOINT)
     if checkpoint is None or _is_intercepted(checkpoint):
         return
-    # The wrapper must not hide a user's function from is_allowlisted.
+    # Don't wrap a user-defined function, since that would hide it from is_allowlisted.
     if is_trusted(checkpoint):
         vars(layer)[_CHECKPOINT] = partial(_checkpoint_and_compile, checkpoint)
 
@@ -80,7 +81,7 @@ def _checkpoint_and_compile(
     *args: object,
     **kwargs: object,
 ) -> object:
-    """Checkpoint a function, and compile it in both of its runs if the caller is being compiled."""
+    """Checkpoint a function. Under ``torch.compile``, compile both forward and recomputation."""
     compiler = active_compiler()
     if compiler is not None:
         function = partial(call_with_compiler, compiler, function)

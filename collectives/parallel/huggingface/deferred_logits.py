@@ -1,14 +1,15 @@
-"""Records operations on logits, so that a cross-entropy can replay them chunk by chunk.
+"""Records operations on logits so that cross-entropy can replay them chunk by chunk.
 
-Take a model that caps its logits::
+For example, consider a model that soft-caps its logits::
 
     logits = head(hidden)                  # per_token=(hidden,), shared=(weight,)
     logits = torch.tanh(logits / 30) * 30  # compute becomes tanh(linear(...) / 30) * 30
     logits = logits[:, :-1].flatten(0, 1)  # per_token=(hidden[:, :-1].flatten(0, 1),)
     loss = F.cross_entropy(logits, labels)
 
-An operation on the values extends the function that computes them. An operation that selects or
-rearranges tokens is applied to the hidden states at once. Only the last line computes logits.
+Operations on the values are composed with the function that will compute the logits. Operations
+that select or rearrange tokens are applied to the hidden states immediately. No logits are actually
+computed until the last line.
 """
 
 from __future__ import annotations
@@ -32,12 +33,14 @@ if TYPE_CHECKING:
     from ...errors import CollectivesError
     from ..sharded.dispatch import Function
 
-# Takes what it needs from a chunk of the per-token tensors and from the shared ones, in order.
+# Takes iterators over the per-token tensors (for one chunk) and the shared tensors, and consumes
+# the ones it needs in order.
 _Compute = Callable[[Iterator[Tensor], Iterator[Tensor]], Any]
-# Maps a chunk of the per-token tensors, and the shared ones, to one value per token.
+# Takes the per-token tensors (for one chunk) and the shared tensors, and returns one value per
+# token.
 _ChunkFunction = Callable[[Sequence[Tensor], Sequence[Tensor]], Tensor]
 
-# The functions that deferred logits support, besides properties, indexing and cross_entropy.
+# The functions that deferred logits support, in addition to properties, indexing and cross_entropy.
 _CASTS = {Tensor.to, Tensor.float, Tensor.double, Tensor.clone, torch.clone}
 _ARITHMETIC = {
     *(Tensor.add, torch.add),
@@ -63,13 +66,13 @@ _METADATA = {
 
 
 def cannot_fuse(where: Exchange, problem: str) -> CollectivesError:
-    """Return the error for a model or a loss that needs the full logits."""
+    """Build the error to raise when a model or loss needs the full logits."""
     problem = f"cannot fuse the loss, because {problem}"
     return rank_error(where, "context_parallel", problem, "pass fused_loss=False")
 
 
 def defer_linear(hidden: Tensor, parameters: Sequence[Tensor], where: Exchange) -> DeferredLogits:
-    """Record ``F.linear(hidden, *parameters)``, where the parameters are a weight and any bias."""
+    """Record ``F.linear(hidden, *parameters)``, given a weight and an optional bias."""
     linear = _with_current_autocast(F.linear, hidden.device)
     parameter_count = len(parameters)
 
@@ -89,7 +92,7 @@ def defer_linear(hidden: Tensor, parameters: Sequence[Tensor], where: Exchange) 
 
 
 def _with_current_autocast(function: Function, device: torch.device) -> Function:
-    """Make a function run under the present autocast settings, whenever it is called."""
+    """Wrap a function so that it always runs with the autocast settings that are active now."""
     autocast = torch.autocast(
         device.type,
         dtype=torch.get_autocast_dtype(device.type),
@@ -105,13 +108,13 @@ class _Recipe:
     """Describes how to compute logits.
 
     Attributes:
-        where: The rank, for errors.
-        compute: Computes a chunk of logits from a chunk of ``per_token``, and from ``shared``.
-        per_token: Hidden states. All but their last dimension are those of the logits.
-        shared: The tensors that all tokens use, such as the weight of the head.
-        empty: The logits of no tokens, which show their width, dtype and device.
-        is_linear: Whether ``compute`` is nothing but ``F.linear``.
-        hooks: What FSDP wants to be called before the backward pass of the head.
+        where: The Exchange, used to report the rank in errors.
+        compute: Computes a chunk of logits from a chunk of ``per_token`` and all of ``shared``.
+        per_token: The hidden states. Their shapes match the logits except in the last dimension.
+        shared: Tensors that are the same for every token, such as the head's weight.
+        empty: The logits for zero tokens, used to track their width, dtype and device.
+        is_linear: Whether ``compute`` is just ``F.linear``.
+        hooks: FSDP's hooks, which must run before the head's backward pass.
     """
 
     where: Exchange
@@ -124,7 +127,7 @@ class _Recipe:
 
 
 class DeferredLogits(Tensor):
-    """Logits that have a shape and a dtype, and a recipe instead of values."""
+    """Logits that have a shape and dtype, but store a recipe for their values instead of data."""
 
     recipe: _Recipe
 
@@ -138,7 +141,8 @@ class DeferredLogits(Tensor):
             cls, like.shape, like.stride(), 0, empty.dtype, empty.device
         )
         logits.recipe = recipe
-        # Backward hooks and autograd Functions then try to make a view, instead of being skipped.
+        # Requiring grad makes backward hooks and autograd Functions try to create a view, which
+        # raises an error. Otherwise, they'd be silently skipped.
         with internals.disable_subclass_functions():
             logits.requires_grad_(torch.is_grad_enabled())
         return logits
@@ -190,7 +194,7 @@ class DeferredLogits(Tensor):
 
 
 def _reads_property(func: object) -> bool:
-    """Return whether a function is a getter, as ``Tensor.shape.__get__`` is for ``x.shape``."""
+    """Return whether ``func`` is a property getter, such as ``Tensor.shape.__get__``."""
     if not isinstance(func, MethodWrapperType):
         return False
     return func == getattr(func.__self__, "__get__", None)
@@ -206,7 +210,7 @@ def _first_deferred(*tree: object) -> DeferredLogits:
 
 
 # ---- recording -----------------------------------------------------------------------------------
-# The functions in this section return None for a call that they cannot record.
+# The functions in this section return None if they can't record the call.
 
 
 def _record(func: Function, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Tensor | None:
@@ -224,7 +228,7 @@ def _record(func: Function, args: Sequence[Any], kwargs: Mapping[str, Any]) -> T
 
 
 def _cast(func: Function, args: Sequence[object], kwargs: Mapping[str, object]) -> Tensor | None:
-    """Record a cast only if it changes something, so that a linear head stays recognizable."""
+    """Record a cast, but skip no-op casts so that we can still recognize a plain linear head."""
     logits = _first_deferred(args, kwargs)
     result = _map_values(func, args, kwargs)
     if result is None:
@@ -237,12 +241,12 @@ def _cast(func: Function, args: Sequence[object], kwargs: Mapping[str, object]) 
 def _map_values(
     func: Function, args: Sequence[object], kwargs: Mapping[str, object]
 ) -> Tensor | None:
-    """Record a function that treats all tokens alike, and each one by itself."""
+    """Record a function that applies the same computation to each token independently."""
     logits = _first_deferred(args, kwargs)
     if any(isinstance(value, Tensor) for value in kwargs.values()):
         return None
 
-    # The new recipe has the tensors of all operands, in the order in which these consume them.
+    # The new recipe collects every operand's tensors, in the order the operands will consume them.
     recipe = replace(logits.recipe, per_token=(), shared=(), hooks=(), is_linear=False)
     operands: list[_Compute] = []
     empty_operands: list[object] = []
@@ -288,7 +292,7 @@ def _constant(value: object, _per_token: Iterator[Tensor], _shared: Iterator[Ten
 def _reshape(
     func: Function, logits: DeferredLogits, *args: object, **kwargs: object
 ) -> Tensor | None:
-    """Rearrange the tokens, as in ``logits.view(-1, vocab_size)``."""
+    """Record a reshape of the token dimensions, such as ``logits.view(-1, vocab_size)``."""
     before = torch.empty(logits.shape, dtype=logits.dtype, device="meta")
     after = func(before, *args, **kwargs)
     keeps_classes = after.size(-1) == before.size(-1)
@@ -300,7 +304,7 @@ def _reshape(
 
 
 def _index(logits: Tensor, index: Any) -> Tensor | None:
-    """Select tokens, as in ``logits[:, :-1]``, or classes, as in ``logits[..., :vocab_size]``."""
+    """Record indexing by token (``logits[:, :-1]``) or by class (``logits[..., :vocab_size]``)."""
     if not isinstance(logits, DeferredLogits) or isinstance(index, list):
         return None
     items = index if isinstance(index, tuple) else (index,)
@@ -314,7 +318,7 @@ def _index(logits: Tensor, index: Any) -> Tensor | None:
 
 
 def _keeps_all_classes(items: Sequence[object], ndim: int) -> bool:
-    """Return whether an index leaves the last of ``ndim`` dimensions as it is."""
+    """Return whether an index leaves the last of ``ndim`` dimensions untouched."""
     indexed_dims = 0
     for item in items:
         if isinstance(item, Tensor) and item.dtype == torch.bool:
@@ -332,7 +336,7 @@ def _keeps_all_classes(items: Sequence[object], ndim: int) -> bool:
 
 
 class _LossOptions(NamedTuple):
-    """The arguments of ``F.cross_entropy`` that apply to each token."""
+    """The ``F.cross_entropy`` arguments that affect each token's loss."""
 
     weight: Tensor | None
     ignore_index: int
@@ -348,7 +352,7 @@ def _cross_entropy(
     reduction: str,
     **token_options: Any,
 ) -> Tensor | None:
-    """Compute ``F.cross_entropy``, which passes on all of its options by keyword."""
+    """Implement ``F.cross_entropy``, which forwards all of its options to us as keywords."""
     has_legacy_reduction = size_average is not None or reduce is not None
     has_one_label_per_row = logits.dim() == 2 and labels.shape == logits.shape[:1]
     if has_legacy_reduction or not has_one_label_per_row:
@@ -372,7 +376,7 @@ def _cross_entropy(
 
 
 def _is_freed(tensor: Tensor) -> bool:
-    """Return whether FSDP has taken away the storage of a tensor."""
+    """Return whether FSDP has freed a tensor's storage."""
     return tensor.numel() > 0 and full_tensor(tensor).untyped_storage().size() == 0
 
 
@@ -382,15 +386,18 @@ def _check_first_order(where: Exchange, _grad: Tensor) -> None:
 
 
 def _chunk_size(recipe: _Recipe) -> int:
-    """Make a chunk of logits half as large as the weight, whose gradient is needed anyway."""
+    """Return the number of tokens per chunk, so that a chunk's logits are half the weight's size.
+
+    That's affordable because we need memory for the weight's gradient anyway.
+    """
     hidden_size = max(x.size(-1) for x in recipe.per_token)
     return hidden_size // 2 + 1
 
 
 def _torch_can_fuse(logits: DeferredLogits, labels: Tensor, options: _LossOptions) -> bool:
-    if not hasattr(F, "linear_cross_entropy"):  # It is new in torch 2.13.
+    if not hasattr(F, "linear_cross_entropy"):  # Added in torch 2.13.
         return False
-    # Half precision would round the loss, which models compute in float32.
+    # The fused function would round the loss to half precision, but models compute it in float32.
     if logits.dtype in (torch.float16, torch.bfloat16):
         return False
     has_hard_labels = labels.dtype == torch.int64 and not options.label_smoothing
@@ -400,7 +407,7 @@ def _torch_can_fuse(logits: DeferredLogits, labels: Tensor, options: _LossOption
 def _linear_cross_entropy(
     recipe: _Recipe, labels: Tensor, options: _LossOptions, reduction: str
 ) -> Tensor:
-    """Return the sum of the losses, or with ``reduction="none"`` the loss of each token."""
+    """Return the summed loss, or the per-token losses if ``reduction="none"``."""
     (hidden,) = recipe.per_token
     weight, *optional_bias = recipe.shared
     return F.linear_cross_entropy(
@@ -415,8 +422,9 @@ def _linear_cross_entropy(
 
 
 def _token_losses(recipe: _Recipe, labels: Tensor, options: _LossOptions) -> Tensor:
-    """Return the loss of each token. Every rank loops over its own tokens."""
-    compute = recipe.compute  # The graph keeps the closure below, which must not keep the recipe.
+    """Return the per-token losses. Each rank loops over its own tokens."""
+    # The autograd graph keeps the closure below alive, so it must not capture the whole recipe.
+    compute = recipe.compute
     cross_entropy = partial(F.cross_entropy, reduction="none", **options._asdict())
     autocast_cross_entropy = _with_current_autocast(cross_entropy, labels.device)
 
@@ -436,13 +444,13 @@ def _token_losses(recipe: _Recipe, labels: Tensor, options: _LossOptions) -> Ten
 
 
 def _reduce(losses: Tensor, labels: Tensor, options: _LossOptions, reduction: str) -> Tensor:
-    """Reduce the losses of the tokens, or their sum, as ``F.cross_entropy`` does."""
+    """Reduce the per-token (or already summed) losses the same way as ``F.cross_entropy``."""
     if reduction == "none":
         return losses
     loss = upcast(losses).sum()
     if reduction == "mean":
         total_weight = _total_weight(labels, options)
-        # If all labels are ignored, torch's loss is NaN, but its gradient is zero.
+        # Match PyTorch: if all labels are ignored, the loss is NaN but its gradient is zero.
         loss = loss.where(total_weight != 0, 0) / total_weight
     return loss.to(losses.dtype)
 
@@ -462,9 +470,10 @@ class _ChunkLoop:
     """A loop over chunks of tokens.
 
     Attributes:
-        function: What to compute for each chunk.
-        chunk_size: The number of tokens in a chunk.
-        per_token_count: How many of the tensors have a row per token. The shared ones follow them.
+        function: The function to call on each chunk.
+        chunk_size: The number of tokens per chunk.
+        per_token_count: The number of per-token tensors. They come first in the list of tensors,
+            followed by the shared ones.
     """
 
     function: _ChunkFunction
@@ -472,28 +481,28 @@ class _ChunkLoop:
     per_token_count: int
 
     def select(self, tensors: Sequence[Tensor], start: int) -> list[Tensor]:
-        """Return views of what the chunk that begins with token ``start`` uses of each tensor."""
+        """Return the inputs for the chunk that begins at token ``start``, without copying them."""
         stop = start + self.chunk_size
         chunks = [x[start:stop] for x in tensors[: self.per_token_count]]
         return [*chunks, *tensors[self.per_token_count :]]
 
     def compute(self, selected: Sequence[Tensor]) -> Tensor:
-        """Call the function with a result of :meth:`select`."""
+        """Call the function on inputs returned by :meth:`select`."""
         return self.function(selected[: self.per_token_count], selected[self.per_token_count :])
 
 
 class _InChunks(torch.autograd.Function):
-    """Runs a loop over chunks of tokens, and recomputes each chunk in backward.
+    """Loops over chunks of tokens, recomputing each chunk during the backward pass.
 
-    With one ``torch.utils.checkpoint`` per chunk, autograd would round the gradient of a bf16
-    weight after each chunk.
+    We don't use a ``torch.utils.checkpoint`` per chunk, because autograd would then round a bf16
+    weight's gradient after every chunk.
     """
 
     @staticmethod
     def forward(ctx: Any, loop: _ChunkLoop, *tensors: Tensor) -> Tensor:
         ctx.save_for_backward(*tensors)
         ctx.loop = loop
-        token_count = max(len(tensors[0]), 1)  # A rank without tokens computes an empty chunk.
+        token_count = max(len(tensors[0]), 1)  # With no tokens, still run one empty chunk.
         starts = range(0, token_count, loop.chunk_size)
         results = [loop.compute(loop.select(tensors, start)) for start in starts]
         return torch.cat(results)
@@ -518,9 +527,9 @@ def _add_chunk_gradients(
     start: int,
     totals: Sequence[Tensor | None],
 ) -> None:
-    """Recompute one chunk, and add its gradients to the totals that are not None.
+    """Recompute one chunk and accumulate its gradients into ``totals``, skipping None entries.
 
-    One of these gradients has the size of the weight. It is freed when this function returns.
+    One of the gradients is as large as the weight, and is freed as soon as this function returns.
     """
     chunk = slice(start, start + loop.chunk_size)
     inputs = [x.detach() for x in loop.select(tensors, start)]

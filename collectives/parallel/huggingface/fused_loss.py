@@ -1,9 +1,10 @@
-"""Computes a language model's loss in chunks of tokens, so that its logits never exist at once.
+"""Computes a language model's loss in chunks of tokens, without materializing the full logits.
 
-During a call with labels, the head returns ``DeferredLogits`` (see ``deferred_logits.py``). The
-model's own loss code runs on them unchanged. Any use of their values other than a cross-entropy
-raises an error, so no model needs to be known by name, and none can silently get a different loss.
-In the model's output, ``_MissingLogits`` take their place.
+When the model is called with labels, its head returns ``DeferredLogits`` (see
+``deferred_logits.py``), and the model's own loss code runs on them unchanged. Using their values
+for anything other than cross-entropy raises an error. That means we don't need a list of supported
+models, and no model can silently end up with the wrong loss. In the model's output, the logits are
+replaced with ``_MissingLogits``.
 """
 
 from __future__ import annotations
@@ -32,14 +33,15 @@ if TYPE_CHECKING:
 
 aten = torch.ops.aten
 
-# DDP, FSDP, accelerate and Lightning copy, move or cast all outputs, whether they are used or not.
+# DDP, FSDP, accelerate and Lightning copy, move or cast every output, even unused ones, so these
+# operators have to work on missing logits.
 _COPY_OPS = {
     aten.alias.default,
     aten.clone.default,
     aten.detach.default,
     PrivateAten.to_copy.default,
 }
-# In inference mode, these arrive before they are decomposed into the operators above.
+# In inference mode, we see these operators before they're decomposed into the ones above.
 _CASTS = {aten.to.device, aten.to.dtype, aten.to.dtype_layout, aten.to.other}
 # These functions read a tensor's memory without calling an operator.
 _READS_WITHOUT_OPERATOR = {Tensor.numpy, Tensor.__array__, Tensor.tolist}
@@ -55,7 +57,7 @@ def check_fusable(model: nn.Module) -> None:
 
 
 def fuse_loss(conversion: SequenceConversion) -> None:
-    """Make a model compute its loss without logits when it is given labels for training."""
+    """Make a model compute its training loss without materializing the logits, if given labels."""
     conversion.add_override(_FusedForward(conversion))
 
 
@@ -68,7 +70,7 @@ def _find_head(model: nn.Module) -> nn.Module | None:
 
 
 class _FusedForward(Override):
-    """Replaces a model's ``forward``: defers the output of its head, and removes the logits."""
+    """Overrides a model's ``forward`` to defer the head's output and leave out the logits."""
 
     def __init__(self, conversion: SequenceConversion) -> None:
         super().__init__(conversion.model, "forward")
@@ -94,7 +96,8 @@ class _FusedForward(Override):
             return False
         if self.module.training:
             return True
-        # from_pretrained returns a model in evaluation mode, and many scripts train it as it is.
+        # from_pretrained returns models in eval mode, and many scripts train without calling
+        # train().
         if not torch.is_grad_enabled():
             return False
         inputs = [x for x in arguments.values() if isinstance(x, Tensor)]
@@ -102,7 +105,7 @@ class _FusedForward(Override):
 
     @disable_compile
     def _defer_head(self) -> _DeferringHead:
-        """Patch the head for one call, because PEFT or a new vocabulary may replace it later."""
+        """Patch the head for this call only, since PEFT or a vocabulary resize may replace it."""
         head = _find_head(self.module)
         assert head is not None
         deferring_head = _DeferringHead(head, self.conversion.exchange)
@@ -124,14 +127,15 @@ class _FusedForward(Override):
 
 
 class _MissingLogits(Tensor):
-    """Stands for the logits in the output of a fused call. Reading its values raises an error.
+    """A placeholder for the logits in a fused call's output. Reading its values raises an error.
 
-    None would not do. transformers drops such a field, so that the following ones move up, and a
-    loss term under ``if logits is not None`` would vanish. Unlike ``DeferredLogits``, this tensor
-    does not require grad, and refers to neither the hidden states nor the model.
+    We can't use None. transformers drops None fields, which would shift the positions of the later
+    ones, and any loss term guarded by ``if logits is not None`` would silently disappear. Unlike
+    ``DeferredLogits``, this tensor doesn't require grad or keep a reference to the hidden states or
+    the model.
     """
 
-    origin: RankAndSize  # The rank, for errors.
+    origin: RankAndSize  # Used to report the rank in errors.
 
     @staticmethod
     def __new__(
@@ -148,7 +152,7 @@ class _MissingLogits(Tensor):
     def __repr__(self) -> str:  # type: ignore[override]
         return f"MissingLogits(shape={tuple(self.shape)}, dtype={self.dtype})"
 
-    # The methods of Tensor would ask for the address of the values.
+    # Tensor's versions of these methods would try to access the data pointer.
 
     def __deepcopy__(self, memo: object) -> Tensor:
         return self.clone()
@@ -192,7 +196,7 @@ class _MissingLogits(Tensor):
         return _MissingLogits(logits.shape, dtype, device, logits.origin)
 
     def reject(self, function_name: str) -> NoReturn:
-        """Raise the error for a function that needs the values."""
+        """Raise an error because ``function_name`` needs the logits' values."""
         raise rank_error(
             self.origin,
             "context_parallel",
@@ -204,7 +208,7 @@ class _MissingLogits(Tensor):
 
 
 class _DeferringHead:
-    """Replaces ``forward`` of a head. Unlike an ``Override``, it is cheap to create."""
+    """Temporarily replaces a head's ``forward``. Unlike an ``Override``, it's cheap to create."""
 
     def __init__(self, head: nn.Module, where: Exchange) -> None:
         self.head = head
@@ -229,7 +233,7 @@ class _DeferringHead:
 
 
 class _DeferLinear(TorchFunctionMode):
-    """Defers each projection to the vocabulary. A head with LoRA has two of them."""
+    """Defers every linear projection to the vocabulary size. With LoRA, the head has two."""
 
     def __init__(self, head: nn.Module, where: Exchange) -> None:
         super().__init__()
@@ -253,6 +257,6 @@ class _DeferLinear(TorchFunctionMode):
         parameters: list[Tensor] = [weight]
         parameters += [bias for bias in optional_bias if bias is not None]
         if any(isinstance(module, FSDPModule) for module in self.head.modules()):
-            # FSDP frees them as soon as the head returns.
+            # Clone the parameters, because FSDP frees them as soon as the head returns.
             parameters = [parameter.clone() for parameter in parameters]
         return defer_linear(hidden, parameters, self.where)

@@ -1,8 +1,8 @@
-"""Divides the convolutions and scans of transformers' hybrid models among the ranks.
+"""Splits the convolutions and scans in transformers' hybrid models across ranks.
 
-These models call functions that may be custom kernels, which a ``ShardedTensor`` cannot intercept.
-The functions are therefore wrapped in the modules that define them. A wrapper passes every call
-without a sharded tensor through unchanged.
+These models call functions that may be custom kernels, which a ``ShardedTensor`` can't intercept,
+so we wrap the functions in the modules that define them. The wrappers have no effect on calls that
+don't involve a sharded tensor.
 """
 
 from __future__ import annotations
@@ -30,13 +30,13 @@ if TYPE_CHECKING:
     from ..arguments import CallArguments
     from ..sharded.layout import Layout
 
-    # For each tensor parameter, its dimension of heads, or None if all heads share the tensor.
+    # Maps each tensor parameter to its head dimension, or to None if it's shared by all heads.
     HeadDims = Mapping[str, int | None]
 
 
 @inline_or_skip
 def has_sharded_argument(*args: object, **kwargs: object) -> bool:
-    """Return whether a call has a sharded tensor among its arguments."""
+    """Return whether any of the arguments is a sharded tensor."""
     for argument in (*args, *kwargs.values()):  # noqa: SIM110 - A generator is twice as slow.
         if isinstance(argument, ShardedTensor):
             return True
@@ -46,15 +46,16 @@ def has_sharded_argument(*args: object, **kwargs: object) -> bool:
 def intercepted(
     function: Function, rule: Function, applies: Callable[..., bool] = has_sharded_argument
 ) -> Function:
-    """Wrap a function, once, so that the calls to which a rule applies go to that rule.
+    """Wrap a function so that a call goes to ``rule`` whenever ``applies`` returns True for it.
 
-    The rule receives the function, followed by the arguments of the call.
+    The rule receives the original function, followed by the call's arguments. A function that's
+    already wrapped with this rule is returned unchanged.
     """
     if _is_intercepted(function, rule):
         return function
     eager_rule = disable_compile(rule)
 
-    @wraps(function, updated=())  # With the kernels package, it is an nn.Module.
+    @wraps(function, updated=())  # With the kernels package, function may be an nn.Module.
     @inline_or_skip
     def wrapper(*args: object, **kwargs: object) -> object:
         if applies(*args, **kwargs):
@@ -70,7 +71,7 @@ def _is_intercepted(function: Function, rule: Function) -> bool:
 
 
 def intercept_kernels(namespace: dict[str, Any]) -> None:
-    """Wrap the convolutions and scans that a modeling module of transformers defines."""
+    """Wrap the convolution and scan functions defined in a transformers modeling module."""
     for name, rule in _RULES.items():
         class_name, _, method_name = name.rpartition(".")
         if class_name:
@@ -80,7 +81,7 @@ def intercept_kernels(namespace: dict[str, Any]) -> None:
         if kernel is None or _is_intercepted(kernel, rule):
             continue
         if not has_assumed_parameters(kernel, name):
-            continue  # The rule would mix up the arguments of this version.
+            continue  # This version has a different signature, so the rule would mix up arguments.
         if class_name:
             setattr(namespace[class_name], method_name, intercepted(kernel, rule))
         else:
@@ -88,7 +89,7 @@ def intercept_kernels(namespace: dict[str, Any]) -> None:
 
 
 def _convolve(kernel: Function, /, *args: object, **kwargs: object) -> Tensor:
-    """Run a causal depthwise convolution of a tensor of shape (batch_size, channels, seq_len)."""
+    """Run a causal depthwise convolution on a tensor of shape (batch_size, channels, seq_len)."""
     arguments = assumed_parameters("causal_conv1d_fn").bind(args, kwargs)
 
     def convolve(x: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:
@@ -103,7 +104,7 @@ def _convolve(kernel: Function, /, *args: object, **kwargs: object) -> Tensor:
     weight = arguments["weight"]
     bias = arguments.get("bias")
     width = (weight.size(-1) - 1) * arguments.get("dilation", 1)
-    has_documents = arguments.get("seq_idx") is not None  # It describes the whole sequence.
+    has_documents = arguments.get("seq_idx") is not None  # seq_idx describes the full sequence.
     if has_documents or not _can_exchange_halos(x, width):
         by_channels = local_map(convolve, in_dims=(1, 0, 0), out_dims=1)
         output: Tensor = by_channels(x, weight, bias)
@@ -125,7 +126,7 @@ def _convolve(kernel: Function, /, *args: object, **kwargs: object) -> Tensor:
 
 
 def _can_exchange_halos(x: Tensor, width: int) -> bool:
-    """Return whether only the tokens are sharded, and each run contains the halo of the next."""
+    """Return whether only the tokens are sharded, and every run is at least as long as the halo."""
     if not is_split(x):
         return False
     layout = layout_of(x)
@@ -138,9 +139,9 @@ def _can_exchange_halos(x: Tensor, width: int) -> bool:
 def _exchange_halos(runs: tuple[Tensor, ...], layout: Layout, width: int) -> list[Tensor]:
     """Return the ``width`` tokens that precede each of this rank's runs.
 
-    The tails of all runs form one sharded tensor, in which each tail moves to the owner of the next
-    run. If the ranks 0, 1, 0 own the runs, then their tails move to the ranks 1, 0, 0. The last
-    tail wraps around, so that every rank takes part in the backward pass.
+    We treat the tails of all runs as one sharded tensor, and move each tail to the rank that owns
+    the next run. For example, if the runs belong to ranks 0, 1, 0, their tails go to ranks 1, 0, 0.
+    The last tail wraps around to the first run, so that every rank takes part in the backward pass.
     """
     split = layout.splits[-1]
     widths = [width] * len(split.owners)
@@ -154,7 +155,7 @@ def _exchange_halos(runs: tuple[Tensor, ...], layout: Layout, width: int) -> lis
     owns_first_run = split.is_local[0]
     if owns_first_run:
         last_tail = halos.pop()
-        halos.insert(0, last_tail[..., :0])  # Nothing precedes the first token.
+        halos.insert(0, last_tail[..., :0])  # The first run doesn't have a halo.
     return halos
 
 
@@ -164,7 +165,7 @@ def _run_by_heads(
     head_dims: HeadDims,
     out_dims: int | tuple[int, int],
 ) -> Any:
-    """Run a recurrence such that each rank computes all tokens of some heads or channels."""
+    """Run a recurrence with each rank computing the full sequence for some heads or channels."""
     mapped_names = [name for name in head_dims if name in arguments]
     mapped = [arguments[name] for name in mapped_names]
     others = {name: x for name, x in arguments.items() if name not in mapped_names}
@@ -179,13 +180,13 @@ def _run_by_heads(
 
 
 class _Scan(NamedTuple):
-    """The rule of a recurrence that returns its output, and on request its final state.
+    """The sharding rule for a recurrence that returns its output and, optionally, its final state.
 
     Attributes:
-        name: The name of the function in ``MODELING_FUNCTIONS``.
-        head_dims: The dimension of heads in each of its tensors.
-        output_dim: That in its output. The state has the shape (batch_size, heads, ...).
-        state_flag: The parameter that requests the state.
+        name: The function's name in ``MODELING_FUNCTIONS``.
+        head_dims: The head dimension of each tensor argument.
+        output_dim: The head dimension of the output. The state has shape (batch_size, heads, ...).
+        state_flag: The name of the parameter that requests the final state.
     """
 
     name: str
@@ -200,13 +201,14 @@ class _Scan(NamedTuple):
         return _run_by_heads(kernel, arguments, self.head_dims, out_dims=self.output_dim)
 
 
-# The next two functions loop over the tokens. On sharded tensors, each step would gather them all.
+# The next two rules are for kernels that loop over the tokens. If they ran on sharded tensors,
+# every iteration would gather the full sequence.
 
 
 def _rwkv_scan(kernel: Function, /, *args: object, **kwargs: object) -> object:
     arguments = assumed_parameters("rwkv_linear_attention").bind(args, kwargs)
     if arguments.get("state") is not None or arguments.get("return_state"):
-        return kernel(*full_tensor(args), **full_tensor(kwargs))  # Its state is a list.
+        return kernel(*full_tensor(args), **full_tensor(kwargs))  # RWKV's state is a list.
     channel_dims = {"key": 2, "value": 2, "time_decay": 0, "time_first": 0}
     return _run_by_heads(kernel, arguments, channel_dims, out_dims=(2, 1))
 
@@ -215,11 +217,11 @@ def _recurrent_gemma_scan(kernel: Function, /, *args: object, **kwargs: object) 
     arguments = assumed_parameters("RecurrentGemmaRglru._rnn_scan").bind(args, kwargs)
     channel_dims = {"hidden_states": 2, "recurrent_gate": 2, "reset": None, "recurrent_states": 1}
     output, state = _run_by_heads(kernel, arguments, channel_dims, out_dims=(2, 1))
-    return output, full_tensor(state)  # The module keeps it, perhaps for an unsharded call.
+    return output, full_tensor(state)  # The module stores the state and may later use it unsharded.
 
 
 def _skip_fused_kernel(*_args: object, **_kwargs: object) -> None:
-    """Make a mixer call its convolution and its scan separately, as without the fused kernel."""
+    """Return None, so that the mixer falls back to separate convolution and scan calls."""
 
 
 _DELTA_RULE_DIMS = {"query": 2, "key": 2, "value": 2, "g": 2, "beta": 2, "initial_state": 1}

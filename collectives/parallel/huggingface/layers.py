@@ -1,18 +1,18 @@
-"""Runs the layers of a transformers model, and the blocks directly inside them.
+"""Runs a transformers model's layers, and the blocks directly inside them.
 
-A module runs in one of two ways. On **sharded** tensors, it is always exact. On plain **local**
-tensors, which hold only this rank's tokens, it saves the cost of dispatch, and the routing of
-experts does not gather. That is exact only if all of the following hold:
+A module can run in two ways. Running on **sharded** tensors is always correct. Running on plain
+**local** tensors, which contain only this rank's tokens, avoids the dispatch overhead and lets MoE
+layers route tokens without a gather. However, it's only correct if all of these conditions hold:
 
-1. The probe has shown that only attention mixes the module's tokens.
-2. The call resembles that of the probe, so that each argument can be cut into local rows.
-3. The module contains none of the user's code, which must never see a shard.
+1. The probe showed that the module doesn't mix tokens anywhere except in attention.
+2. The call's arguments look like the ones the probe tested, so we know how to slice them by token.
+3. The module doesn't contain any user code, which must never see a local shard.
 
-``LayerForward.obstacle`` tests these conditions in each call. If a layer fails, then its blocks,
-such as the MLP, get their own chance.
+``LayerForward.obstacle`` checks these conditions on every call. If a layer doesn't qualify, its
+blocks (e.g. the MLP) are checked individually and may still run on local tensors.
 
-Inside a local module, gradients are multiplied by the number of ranks. The gradient of a parameter
-is then that multiple of a partial sum, so its mean over the ranks is exact.
+Inside a module that runs on local tensors, gradients are scaled by the number of ranks. Each rank's
+parameter gradient is then a scaled partial sum, so averaging across ranks gives the exact gradient.
 """
 
 from __future__ import annotations
@@ -71,31 +71,32 @@ _logger = logging.getLogger(__name__)
 
 
 class Obstacle(Enum):
-    """Why a call of a module runs on sharded tensors instead of local ones."""
+    """The reason a module has to run on sharded tensors instead of local ones for a given call."""
 
     # The module mixes tokens outside of attention, or the probe could not test it.
     FAILED_PROBE = auto()
-    # The call asks for results from inside the layers, such as attention weights.
+    # The call requests intermediate results from the layers, such as attention weights.
     INNER_OUTPUTS = auto()
-    # The module would write its local rows into a cache.
+    # The module would write only this rank's tokens to a cache.
     CACHE = auto()
-    # The first sharded argument is not (batch_size, seq_len, ...) with a token for each rank.
+    # The first sharded argument doesn't have shape (batch_size, seq_len, ...) with at least one
+    # token per rank.
     NO_HIDDEN_STATES = auto()
-    # The user has built or edited the mask. Only a lazy one can stand in for attention.
+    # The user built or modified the mask. We can only take over attention through a lazy mask.
     FOREIGN_MASK = auto()
-    # Layers that exchange tensors through a dictionary must all run in the same way.
+    # The layers share tensors through a dict, so they must be either all local or all sharded.
     SHARED_DICTIONARY = auto()
-    # An argument may depend on the tokens or needs a gradient, and we cannot cut it into rows.
+    # An argument may depend on the tokens or requires grad, and we don't know how to slice it.
     UNTESTED_TENSOR = auto()
-    # A hook, a patched method or a class of the user's would see a shard.
+    # A user-defined hook, patched method or class would see a local shard.
     USER_CODE = auto()
 
 
 class LayerForward(ProbedForward, Attachment):
-    """Replaces ``forward`` of a layer, or of a block directly inside one.
+    """Overrides ``forward`` for a layer, or for a block directly inside a layer.
 
     Attributes:
-        path: The name of the module within the text model.
+        path: The module's qualified name within the text model.
     """
 
     conversion: TextConversion
@@ -107,17 +108,18 @@ class LayerForward(ProbedForward, Attachment):
 
     @inline_or_skip
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        """Run the module in the cheapest way that is known to be exact."""
+        """Run the module in the cheapest way that's known to be correct."""
         if self.is_bypassed():
             return self.original(*args, **kwargs)
         return self._run(args, kwargs)
 
     @compile_only_callees
     def _run(self, args: tuple[object, ...], kwargs: dict[str, object]) -> object:
-        """Run the module, whose own code is compiled if the caller is.
+        """Run the module. Under ``torch.compile``, only the module's own code is compiled.
 
-        A graph that went through this object would be guarded by its identity, so each layer would
-        need graphs of its own. Dynamo would also compile each helper that is not disabled.
+        If Dynamo traced through this object, it would guard on the object's identity, so every
+        layer would need separate graphs. It would also compile every helper that isn't explicitly
+        disabled.
         """
         if not has_sharded_argument(*args, **kwargs):
             return self.original(*args, **kwargs)
@@ -147,7 +149,7 @@ class LayerForward(ProbedForward, Attachment):
         return _LocalCall(self, arguments)
 
     def obstacle(self, arguments: CallArguments) -> Obstacle | None:
-        """Return why a call must see full tensors, or None if it can run on local ones."""
+        """Return the reason this call needs sharded tensors, or None if it can use local ones."""
         conversion = self.conversion
         tested = self.token_arguments
         if tested is None:
@@ -176,15 +178,14 @@ class LayerForward(ProbedForward, Attachment):
         if any(isinstance(argument, Mapping) for argument in arguments.values()):
             if any(layer.token_arguments is None for layer in conversion.layers):
                 return Obstacle.SHARED_DICTIONARY
-            must_be_allowlisted = (
-                conversion.text_model
-            )  # The dictionary carries rows to all layers.
+            # The dict passes local shards to every layer, so all of them must be allowlisted.
+            must_be_allowlisted = conversion.text_model
         if not is_allowlisted(must_be_allowlisted):
             return Obstacle.USER_CODE
         return None
 
     def _has_inner_outputs(self, arguments: CallArguments) -> bool:
-        """Return whether the call has results that ``_LocalCall`` could not assemble."""
+        """Return whether the call requests outputs that ``_LocalCall`` can't reassemble."""
         requested = self.conversion.inner_outputs
         if "output_attentions" in requested or arguments.get("output_attentions"):
             return True
@@ -194,7 +195,11 @@ class LayerForward(ProbedForward, Attachment):
 
     @disable_compile
     def _remember_inner_outputs(self, output: object) -> None:
-        """Make a checkpoint replay the module as it ran, even if other calls have come between."""
+        """Restore this call's ``inner_outputs`` during the backward pass.
+
+        An activation checkpoint must recompute the module exactly as it first ran, even if the
+        model was called with different options in between.
+        """
         conversion = self.conversion
         inner_outputs = conversion.inner_outputs
 
@@ -207,7 +212,7 @@ class LayerForward(ProbedForward, Attachment):
 
 
 def _tensors_in(tree: object) -> list[Tensor]:
-    """Return the tensors of a pytree. Most arguments of a layer need no traversal."""
+    """Return the tensors in a pytree, with a fast path for the most common layer arguments."""
     if isinstance(tree, Tensor):
         return [tree]
     if tree is None or isinstance(tree, bool):
@@ -216,16 +221,16 @@ def _tensors_in(tree: object) -> list[Tensor]:
 
 
 def _hidden_states(arguments: CallArguments) -> Tensor:
-    """Return the first sharded argument. Each model has its own name for it."""
+    """Return the hidden states. Their name varies by model, so take the first sharded argument."""
     return next(x for x in arguments.values() if isinstance(x, ShardedTensor))
 
 
 def _can_localize(name: str, argument: object, tested: TokenArguments, split: Split) -> bool:
-    """Return whether each tensor in an argument can be cut into rows, or needs no cutting."""
+    """Return whether every tensor in an argument can be sliced by token or doesn't need to be."""
     if name in BATCH_ARGUMENTS or name in tested.masks:
         return True
     if isinstance(argument, Mapping):
-        return True  # It holds what other local layers have put there.
+        return True  # It contains tensors that other local layers stored there.
     for x in _tensors_in(argument):
         if name in tested.rows and _has_token_rows(name, x, split):
             continue
@@ -236,20 +241,20 @@ def _can_localize(name: str, argument: object, tested: TokenArguments, split: Sp
 
 
 def _has_token_rows(name: str, x: Tensor, split: Split) -> bool:
-    """Return whether we know in which dimension a tensor has its tokens."""
+    """Return whether we can identify a tensor's token dimension."""
     if name == "position_ids" and x.shape[-1:] == (split.size,):
         return True
     return is_split(x) and list(layout_of(x).splits.values()) == [split]
 
 
 class _LocalCall:
-    """One call of a module on local tensors: converts its arguments, and then its results.
+    """Converts the arguments and results for one call that runs a module on local tensors.
 
     Attributes:
-        args: The local arguments to pass by position.
-        kwargs: Those to pass by keyword.
-        restore_generator: Must be called when the module ends. Until then, each rank draws its own
-            random numbers.
+        args: The local positional arguments.
+        kwargs: The local keyword arguments.
+        restore_generator: Must be called when the module finishes. Until then, each rank generates
+            different random numbers.
     """
 
     def __init__(self, forward: LayerForward, arguments: CallArguments) -> None:
@@ -269,7 +274,7 @@ class _LocalCall:
         self.args = local.args
         self.kwargs = local.kwargs
 
-        # Only some ranks may reach the dropout of an expert.
+        # An expert's dropout may only run on some ranks, so check for dropout up front.
         uses_rng = _has_active_dropout(forward.module)
         device = self._layout.exchange.device
         self.restore_generator = seed_shard(self._layout, device, uses_rng=uses_rng)
@@ -305,13 +310,13 @@ class _LocalCall:
             return type(output)(self._assemble(x) for x in output)
         token_dim = 1 - output.dim()  # This is dimension 1, counted from the end.
         if self._trainable and torch.is_grad_enabled() and not output.requires_grad:
-            # This rank's tokens have reached no trainable expert, but it must still run the
-            # backward pass together with the ranks whose tokens have.
+            # None of this rank's tokens were routed to a trainable expert. Other ranks' tokens may
+            # have been, so this rank still has to take part in the backward pass.
             output = output.detach().requires_grad_()
         return self._exit(output, self._layout.moved({-2: token_dim}))
 
     def _exit(self, x: Tensor, layout: Layout) -> Tensor:
-        """Turn a result into a sharded tensor, through which backward enters the module."""
+        """Convert a result to a sharded tensor, with a hook that runs when backward reaches it."""
         if x.requires_grad:
             x = _with_backward(x, partial(_begin_backward, self._trainable, self._layout))
         return _exit_module(x, layout)
@@ -331,11 +336,11 @@ def _attend_locally(
     call: AttentionCall,
     qkv: Projections,
 ) -> Tensor:
-    """Compute the attention of a module that runs on local tensors."""
+    """Compute attention for a module that's running on local tensors."""
     if uses_ring(call, qkv, recipe):
         return attend_on_ring(call, qkv, recipe)
     if position_ids is not None and call.options.get("position_ids") is not None:
-        # Flash attention finds the documents of the whole sequence in them.
+        # Flash attention uses position_ids to find document boundaries, so it needs all of them.
         options = call.options | {"position_ids": full_tensor(position_ids)}
         call = replace(call, options=options)
     sharded_qkv = qkv.map(partial(_exit_module, layout=layout))
@@ -345,12 +350,12 @@ def _attend_locally(
 
 
 def _enter_module(x: Tensor, layout: Layout) -> Tensor:
-    """Return this rank's rows, whose gradient loses the factor of a local module on its way out."""
+    """Return this rank's shard. In backward, undo the local module's gradient scaling."""
     return _with_backward(localize(x, layout), lambda grad: grad / layout.shard_count)
 
 
 def _exit_module(x: Tensor, layout: Layout) -> Tensor:
-    """Return a sharded tensor, whose gradient gains the factor of a local module on its way in."""
+    """Return a sharded tensor. In backward, apply the local module's gradient scaling."""
     with internals.disable_subclass_functions():
         scaled = _with_backward(x, lambda grad: grad * layout.shard_count)
         return assemble(scaled, layout, like=x)
@@ -362,10 +367,10 @@ def _with_backward(x: Tensor, backward: Callable[[Tensor], Tensor]) -> Tensor:
 
 
 def _begin_backward(parameters: Mapping[str, Tensor], layout: Layout, grad: Tensor) -> Tensor:
-    """Average the gradients of a local module's parameters, if DDP will not.
+    """Average a local module's parameter gradients across ranks in cases where DDP won't.
 
-    Each result of the module does so, because backward may enter through any of them. A second
-    average changes nothing.
+    This runs for each of the module's outputs, because the backward pass may start from any of
+    them. Averaging a second time is harmless.
     """
     if torch.is_grad_enabled():
         problem = "double backward is not supported (create_graph=True)"
@@ -378,12 +383,13 @@ def _begin_backward(parameters: Mapping[str, Tensor], layout: Layout, grad: Tens
 
 
 def _average(name: str, layout: Layout, grad: Tensor | None) -> Tensor | None:
-    """Return the mean over the ranks of the gradient of the parameter ``name``."""
+    """Average the gradient of parameter ``name`` across ranks."""
     if grad is None:
         return None
     total = upcast(grad)
     for axis in layout.axes:
-        # Ranks compare the key, so those that reach different parameters raise a mismatch.
+        # Dict keys are compared across ranks, so we get a mismatch error if the ranks are reducing
+        # different parameters.
         total = layout.exchange.all_reduce({name: total}, axis=axis)[name]
     mean = total / layout.shard_count
     return mean.to(grad.dtype)

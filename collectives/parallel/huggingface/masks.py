@@ -1,8 +1,9 @@
-"""Defers building an attention mask until its elements are needed.
+"""Defers building an attention mask until its values are needed.
 
-A model of transformers describes its mask to a mask function, which builds a tensor of quadratic
-size. During a sharded call, that function returns a ``LazyMask`` instead. Padding, packing, windows
-and image blocks thus follow the model's own code, and the ring reads them from the description.
+A transformers model passes a description of its mask to a mask function, which builds a tensor
+that's quadratic in the sequence length. During a sharded call, we make that function return a
+``LazyMask`` instead. This way, the model's own code still defines the padding, packing, sliding
+windows and image blocks, and ring attention reads them from the description.
 """
 
 from __future__ import annotations
@@ -25,19 +26,19 @@ if TYPE_CHECKING:
 
     from .state import TextConversion
 
-    # A function such as sdpa_mask. It returns None if attention needs no mask.
+    # A function such as sdpa_mask. It returns None if attention doesn't need a mask.
     MaskBuilder = Callable[..., Tensor | None]
 
 
 class MaskPredicate(Protocol):
-    """What transformers calls a ``mask_function``. Its arguments are indices that broadcast."""
+    """A transformers ``mask_function``. Its arguments are broadcastable index tensors."""
 
     def __call__(self, sample: Tensor, head: Tensor, query: Tensor, key: Tensor, /) -> Tensor:
         """Return whether each query may attend to each key."""
 
 
 def intercept_masks(implementation: str) -> None:
-    """Wrap the mask function of an attention implementation, such as "sdpa"."""
+    """Wrap the mask function for an attention implementation, such as "sdpa"."""
     from transformers import AttentionMaskInterface
 
     build = AttentionMaskInterface().get(implementation)  # type: ignore[no-untyped-call]
@@ -60,26 +61,26 @@ def _create_mask(build: MaskBuilder, /, *args: object, **options: object) -> Ten
 def _can_be_lazy(
     conversion: TextConversion, build: MaskBuilder, options: Mapping[str, Any]
 ) -> bool:
-    """Return whether a mask is that of the self-attention of the sharded tokens."""
+    """Return whether this mask is for self-attention over the sharded tokens."""
     if not is_from_transformers(build):
-        return False  # The user's own function may build anything.
+        return False  # A user-defined function could build anything.
     config = options.get("config")
     if config is not conversion.model.config and config is not conversion.text_model.config:
-        return False  # The mask belongs to another part, such as a vision tower.
+        return False  # The mask is for another component, such as a vision tower.
     if options["q_length"] != options["kv_length"]:
         return False  # The keys come from a cache, or from another sequence.
     return conversion.split(options["q_length"]) is not None
 
 
 class Band(NamedTuple):
-    """A mask in the terms of ring attention.
+    """An attention mask, described in the form that ring attention needs.
 
     Attributes:
-        is_causal: Whether a token attends only to itself and to earlier ones.
-        window_size: To how many tokens it attends at most, or None if there is no limit.
-        document_ids: The document of each token, on the host and in global order, or None if each
-            sample is one document without padding. Padding has the ID -1.
-        has_padding: Whether the IDs stand for padding rather than for packed documents.
+        is_causal: Whether each token attends only to itself and earlier tokens.
+        window_size: The maximum number of tokens that each token attends to, or None for no limit.
+        document_ids: A CPU tensor with each token's document ID, in global order. Padding has ID
+            -1. None if every sample is a single document with no padding.
+        has_padding: Whether the IDs represent padding rather than packed documents.
     """
 
     is_causal: bool
@@ -89,13 +90,13 @@ class Band(NamedTuple):
 
 
 class MaskRecipe:
-    """The arguments of a mask function, and the forms in which attention may need its result.
+    """Stores a mask function's arguments, and builds the mask in whichever form attention needs.
 
     Attributes:
-        band: The mask as the ring needs it, or None if the ring cannot be used.
-        documents: The band's document IDs, in the form by which all layers find their tiles.
-        inner_outputs: Those of the call that has created the mask. A checkpoint may replay a layer
-            after another call has changed those of the conversion.
+        band: The mask description for ring attention, or None if ring attention can't be used.
+        documents: The band's document IDs, preprocessed once for all layers to select their tiles.
+        inner_outputs: The conversion's ``inner_outputs`` when the mask was created. We save them
+            because another call may change them before an activation checkpoint recomputes a layer.
     """
 
     def __init__(
@@ -114,7 +115,7 @@ class MaskRecipe:
         self.is_causal = bool(options.get("allow_is_causal_skip", True))
         self.band: Band | None = None
         if self.implementation == "sdpa" and conversion.method != "ulysses":
-            # This synchronizes with the device, which costs least before the first layer.
+            # _find_band forces a device sync, which is cheapest here, before the first layer runs.
             self.band = _find_band(**options)
         self.documents = None
         if self.band is not None and self.band.document_ids is not None:
@@ -125,15 +126,16 @@ class MaskRecipe:
         self._dense: Tensor | None = None
 
     def original(self) -> Tensor | None:
-        """Return the mask of the unconverted model, which may be None."""
+        """Return the mask that the unconverted model would use, which may be None."""
         if None not in self._built:
             self._built[None] = self._build(**self._options)
         return self._built[None]
 
     def additive(self, dtype: torch.dtype) -> Tensor | None:
-        """Like :meth:`original`, but convert a boolean mask as SDPA would for queries of ``dtype``.
+        """Like :meth:`original`, but make a boolean mask additive, as SDPA would for ``dtype``.
 
-        SDPA would make this conversion, and save its result, in each layer.
+        Otherwise, SDPA would repeat the conversion in every layer and save each result for
+        backward.
         """
         if dtype not in self._built:
             mask = self._build(**self._options)
@@ -146,7 +148,7 @@ class MaskRecipe:
     @property
     def dense(self) -> Tensor:
         """The mask as a tensor."""
-        # The lock of a cached_property would block the other ranks of a simulation.
+        # Don't use cached_property here: its lock would block the other ranks in a simulation.
         if self._dense is None:
             never_skip = {"allow_is_causal_skip": False, "allow_is_bidirectional_skip": False}
             options = self._options | never_skip
@@ -163,7 +165,7 @@ class MaskRecipe:
 
 
 class LazyMask(Tensor):
-    """An attention mask that is built when an operation first reads it."""
+    """An attention mask that isn't built until an operation reads it."""
 
     recipe: MaskRecipe
 
@@ -177,7 +179,7 @@ class LazyMask(Tensor):
 
     @property
     def is_edited(self) -> bool:
-        """Whether the mask was written to, so that only ``recipe.dense`` is up to date."""
+        """Whether the mask was modified in place, in which case only ``recipe.dense`` is valid."""
         return tensor_version(self) > 0
 
     @classmethod
@@ -214,14 +216,14 @@ def _find_band(
     use_vmap: bool = False,
     **_: object,
 ) -> Band | None:
-    """Describe a mask as a band that documents cut into pieces, or return None if it is not one.
+    """Describe a mask as a band split at document boundaries, or return None if that's impossible.
 
-    The arguments are those of ``sdpa_mask``. ``attention_mask`` is false for padding, and
-    ``local_size`` is the size of a sliding window or of a chunk.
+    This takes the same arguments as ``sdpa_mask``. ``attention_mask`` is false for padding, and
+    ``local_size`` is the sliding window size or chunk size.
     """
     from transformers.masking_utils import bidirectional_mask_function
 
-    if use_vmap:  # The function is the model's own, and need not support tensors of indices.
+    if use_vmap:  # The model has a custom mask function, which may not accept index tensors.
         return None
     bidirectional: object = bidirectional_mask_function
     is_causal = mask_function is not bidirectional
@@ -240,7 +242,7 @@ def _find_band(
     if attention_mask is not None:
         is_token = attention_mask.long()
 
-    # One copy to the host costs one synchronization.
+    # Stack everything, so that copying to the host takes only one synchronization.
     stacked = torch.stack([documents, is_token, fits.expand_as(is_token)])
     documents, is_token, fits = full_tensor(stacked).cpu()
     if not fits.all():
@@ -248,7 +250,7 @@ def _find_band(
     has_padding = not is_token.all()
     is_packed = bool(documents.any())
     if has_padding and is_packed:
-        return None  # The ring's IDs can express only one of the two.
+        return None  # Ring attention's IDs can represent padding or packing, but not both.
     document_ids = None
     if has_padding:
         document_ids = is_token - 1
@@ -260,9 +262,9 @@ def _find_band(
 def _fit_causal_band(
     mask_function: MaskPredicate, *, samples: Tensor, tokens: Tensor, window_size: int
 ) -> tuple[Tensor, Tensor]:
-    """Return the document of each token, and whether the mask is the band that they imply.
+    """Return each token's document ID, and whether the mask matches the band those IDs imply.
 
-    A token starts a document if it cannot attend to its predecessor. With a window of 3::
+    A token starts a new document if it can't attend to the previous token. With a window of 3::
 
         query  keys         document  first key
           0    x . . . . .      0         0
@@ -272,7 +274,8 @@ def _fit_causal_band(
           4    . . x x x .      1         2
           5    . . . x x x      1         3
 
-    This takes linear time: it tests both edges of the band in every row, and three whole rows.
+    To run in linear time, we only check the two edges of the band in each row, plus three full
+    rows.
     """
     first_head = samples[:1]
 

@@ -1,13 +1,14 @@
 """Applies context parallelism to transformers text models.
 
-Only the tokens are sharded, where they enter the text model. In a vision-language model, that is
-after the images have been merged into them. The model keeps its own ``attention_mask`` and
-``position_ids``, and its attention implementation.
+We only shard the tokens, at the point where they enter the text model. In a vision-language model,
+that's after the image embeddings have been merged in. The model keeps its own ``attention_mask``,
+``position_ids`` and attention implementation.
 
-A call passes through up to three modules: the model with its head, its backbone, and the text
-model. The user may call any of them first, and may have given each a ``forward`` with any
-signature. Each therefore acts only on the arguments that have a name there, and leaves the others
-to the next. Nothing that is left undone makes a result wrong, because sharded tensors are exact.
+A call goes through up to three modules: the model with its head, the backbone, and the text model.
+The user may call any of them directly, and may have overridden any ``forward`` with an arbitrary
+signature. So at each level, we handle only the arguments that we can identify by name and leave the
+rest to the next level. Missing an argument never gives a wrong result, because operations on
+sharded tensors are always correct.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ _INNER_OUTPUTS = ("output_attentions", "output_router_logits")
 
 
 def convert_model(conversion: TextConversion) -> None:
-    """Replace ``forward`` of a model and of its layers."""
+    """Override ``forward`` on a model and its layers."""
     model = conversion.model
     text_model = conversion.text_model
     # PEFT calls forward() directly, which would bypass a forward hook.
@@ -83,12 +84,12 @@ def _is_layer(module: nn.Module) -> bool:
 
 
 def _is_block(module: nn.Module) -> bool:
-    """Return whether a module consists of others. Norms and projections need no help."""
+    """Return whether a module has children. Leaves like norms and projections need no override."""
     return len(list(module.children())) > 0
 
 
 def _is_rotary_embedding(module: nn.Module) -> bool:
-    # They have no common base class. A wrong answer costs only time.
+    # Rotary embeddings don't share a base class, so go by name. A wrong guess only affects speed.
     return "Rotary" in type(module).__name__
 
 
@@ -96,7 +97,7 @@ def _is_rotary_embedding(module: nn.Module) -> bool:
 def _shard_positions(
     _module: nn.Module, args: tuple[object, ...], kwargs: dict[str, object]
 ) -> tuple[tuple[object, ...], dict[str, object]]:
-    """Make a rotary embedding compute only the rows of this rank's tokens."""
+    """Shard a rotary embedding's positions, so that it only computes this rank's tokens."""
     conversion = running_conversion()
     if conversion is None or conversion.is_paused:
         return args, kwargs
@@ -113,7 +114,7 @@ def _shard_positions(
 
 
 class _ShardedForward(Override, Attachment):
-    """Replaces ``forward`` of a model, its backbone and its text model. Any may be called first."""
+    """Overrides ``forward`` on a model, backbone or text model. A call may start at any of them."""
 
     conversion: TextConversion
 
@@ -172,7 +173,7 @@ class _ShardedForward(Override, Attachment):
 
     @disable_compile
     def _begin(self, arguments: CallArguments) -> None:
-        """Do what a sharded call needs once, in the first module that it enters."""
+        """Do the one-time setup for a sharded call, in the outermost module that it enters."""
         conversion = self.conversion
         values = [arguments[name] for name in sorted(arguments)]
         inputs = comparable_inputs(values, conversion.exchange.device)
@@ -195,7 +196,7 @@ class _ShardedForward(Override, Attachment):
 
     @disable_compile
     def _prepare(self, arguments: CallArguments) -> CallArguments:
-        """Note which outputs a call asks for, and give each argument the layout that it needs."""
+        """Record which outputs the call requests, and shard or gather each argument as needed."""
         conversion = self.conversion
         conversion.inner_outputs |= {
             name for name in _INNER_OUTPUTS if self._option(arguments, name)
@@ -211,9 +212,10 @@ class _ShardedForward(Override, Attachment):
 
     @disable_compile
     def _would_fill_unwanted_cache(self, arguments: CallArguments) -> bool:
-        """Return whether this module must turn the cache off, which most configurations turn on.
+        """Return whether we need to disable the cache here. Most configs enable it by default.
 
-        A cache that stays on holds sharded tensors. That is exact, but no layer is then local.
+        A cache that's left enabled stores sharded tensors. The results are still correct, but none
+        of the layers can run on local tensors.
         """
         conversion = self.conversion
         if not self._option(arguments, "use_cache") or find_caches(arguments):
@@ -221,18 +223,18 @@ class _ShardedForward(Override, Attachment):
         if not conversion.is_decoder:
             return False
         if arguments.get("use_cache") and not conversion.has_labels:
-            return False  # This is generation, which an outer signature has hidden from us.
+            return False  # It's a generation call that an outer forward's signature hid from us.
         if self._has_checkpoints() and not torch.is_grad_enabled():
-            return False  # Whether this creates a cache depends on the version of transformers.
-        # We do not know what the user's own forward accepts, or what it returns.
+            return False  # Whether this creates a cache depends on the transformers version.
+        # Leave a user-defined forward alone, since we don't know what it accepts or returns.
         return is_allowlisted_forward(self.original) and self.parameters.accepts("use_cache")
 
     @inline_or_skip
     def _call_without_cache(self, arguments: CallArguments) -> object:
-        """Turn the cache off, but keep its effects on the mask and on the fields of the output."""
+        """Run without a cache, but use the same mask and output fields as if there were one."""
         arguments = arguments.replace({"use_cache": False})
         if self._has_checkpoints():
-            return self.call_original(arguments)  # transformers would have turned it off too.
+            return self.call_original(arguments)  # transformers would disable it anyway.
         returns_dict = self._option(arguments, "return_dict")
         arguments = _ignoring_documents(arguments)
         output = self.call_original(arguments.replace({"return_dict": True}))
@@ -250,7 +252,7 @@ class _ShardedForward(Override, Attachment):
 
     @disable_compile
     def _option(self, arguments: CallArguments, name: str) -> object:
-        """Return an argument of the call, whose default is in the configuration."""
+        """Return one of the call's arguments, falling back to its value in the model config."""
         value = arguments.get(name)
         if value is None:
             return getattr(self.conversion.text_model.config, name, None)
@@ -259,17 +261,17 @@ class _ShardedForward(Override, Attachment):
 
 @disable_compile
 def _is_generation(arguments: CallArguments) -> bool:
-    """Return whether a call continues from a cache, or is made in order to get one."""
+    """Return whether a call continues from a cache or is meant to create one."""
     if find_caches(arguments):
         return True
     return bool(arguments.get("use_cache")) and arguments.get("labels") is None
 
 
 def _token_names(arguments: CallArguments) -> list[str]:
-    """Return the names of the arguments that hold the tokens or their embeddings.
+    """Return the names of the arguments that contain the tokens or their embeddings.
 
-    A subclass may call them anything, but they come first. If they do not, then another tensor is
-    sharded, which is just as exact.
+    A subclass may use other names, in which case we assume that the tokens come first. If that's
+    wrong, we'll shard some other tensor, but the result will still be correct.
     """
     batches = [name for name, x in arguments.items() if isinstance(x, Tensor) and x.dim() > 1]
     has_usual_names = any(arguments.get(name) is not None for name in _TOKEN_ARGUMENTS)
@@ -280,10 +282,10 @@ def _token_names(arguments: CallArguments) -> list[str]:
 
 @disable_compile
 def _ignoring_documents(arguments: CallArguments) -> CallArguments:
-    """Keep transformers from separating packed documents.
+    """Stop transformers from separating packed documents just because we disabled the cache.
 
-    It looks for them only without a cache and a mask. We have turned the cache off, so a mask of
-    ones preserves the original behavior.
+    transformers only looks for packed documents when there's no cache and no mask, so passing an
+    all-ones mask preserves the original behavior.
     """
     if arguments.get("position_ids") is None or arguments.get("attention_mask") is not None:
         return arguments
@@ -297,7 +299,7 @@ def _ignoring_documents(arguments: CallArguments) -> CallArguments:
 
 @disable_compile
 def _with_missing_cache(output: ModelOutput) -> ModelOutput:
-    """Fill the field of the cache, so that the later fields keep their positions."""
+    """Put a placeholder in the output's cache field, so that later fields keep their positions."""
     for field in fields(output):  # type: ignore[arg-type]  # Its subclasses are dataclasses.
         if field.name in CACHE_NAMES:
             values = {**output, field.name: MissingCache()}
@@ -306,7 +308,10 @@ def _with_missing_cache(output: ModelOutput) -> ModelOutput:
 
 
 def _intercept_functions(model: PreTrainedModel, classes: set[type[nn.Module]]) -> None:
-    """Wrap the functions that mix tokens. A new process or implementation needs this again."""
+    """Wrap the functions that mix tokens.
+
+    This has to be repeated in each new process, and whenever the attention implementation changes.
+    """
     implementation = model.config._attn_implementation  # private transformers API
     namespaces = _modeling_namespaces(classes)
     intercept_masks(implementation)
@@ -316,7 +321,7 @@ def _intercept_functions(model: PreTrainedModel, classes: set[type[nn.Module]]) 
 
 
 def _modeling_namespaces(classes: set[type[nn.Module]]) -> list[dict[str, Any]]:
-    """Return the globals of the files of transformers that define the classes of a model."""
+    """Return the globals of each transformers source file that defines one of ``classes``."""
     files: set[str] = set()
     for cls in classes:
         files.update(base.__module__ for base in cls.__mro__)

@@ -1,15 +1,15 @@
-"""Finds out which layers of a model may run on local tensors, by testing them on a few tokens.
+"""Determines which layers can run on local tensors, by testing them on a few tokens.
 
-The text model is called once, unsharded. When that call reaches a module, the module is run three
-more times, with an attention in which each token attends only to itself:
+We call the text model once without sharding. Each time the call reaches a module, we run that
+module three extra times, replacing attention so that each token attends only to itself:
 
-1. With NaN in one token. If the NaN reaches another token, then the module mixes tokens.
-2. With the arguments as they are.
-3. With half of the tokens, in reverse order. If a token's result differs from that of the second
-   run, then the module depends on the places of the tokens, or on their number.
+1. With one token set to NaN. If the NaN spreads to another token, the module mixes tokens.
+2. With the original arguments.
+3. With half of the tokens, in reverse order. If a token's result differs from the second run, the
+   module depends on the token positions or the sequence length.
 
-Nothing here is a list of architectures. A module that fails a test, for whatever reason, runs on
-sharded tensors, which is exact.
+This doesn't rely on a list of architectures. If a module fails a test for any reason, it runs on
+sharded tensors, which is always correct.
 """
 
 from __future__ import annotations
@@ -38,10 +38,11 @@ if TYPE_CHECKING:
     from ..arguments import CallArguments
     from .state import TextConversion
 
-    # Changes a tensor, given the dimension of its tokens.
+    # Transforms a tensor, given its token dimension.
     TokenChange = Callable[[Tensor, int], Tensor]
 
-# Layers of other types, such as compressed attention, may mix tokens only in long sequences.
+# Other layer types, such as compressed attention, may mix tokens only in long sequences, which the
+# probe wouldn't detect.
 _KNOWN_LAYER_TYPES = {
     "attention",
     "chunked_attention",
@@ -57,21 +58,21 @@ _KNOWN_LAYER_TYPES = {
 
 
 def probe(conversion: TextConversion, device: torch.device) -> None:
-    """Run the model on a few tokens, and set ``token_arguments`` of each module that passes."""
+    """Run the model on a few tokens, and set ``token_arguments`` for each module that passes."""
     model = conversion.text_model
-    # An odd length is unlikely to equal another dimension. Each rank must get a token, or else the
-    # masks would not be lazy.
+    # Use an odd length, which is unlikely to match the size of another dimension. Every rank must
+    # get at least one token, or the masks won't be lazy.
     seq_len = 4 * len(conversion.group.ranks) + 9
     positions = torch.arange(seq_len, device=device)
     tokens = (7 * positions[None] + 11) % model.config.vocab_size
-    # The ranks poison different tokens, so a layer that sums over them, as in tensor parallelism,
-    # shows several NaNs and fails. Tokens 1 to 8 exist for any number of ranks, and have neighbors
-    # on both sides.
+    # Poison a different token on each rank, so that a layer that sums across ranks (e.g. with
+    # tensor parallelism) produces multiple NaNs and fails the test. Tokens 1 to 8 always exist and
+    # have neighbors on both sides, regardless of the number of ranks.
     poisoned_token = conversion.group.position % 8 + 1
     tester = _LayerTester(conversion, seq_len, poisoned_token)
 
     with (
-        force_eager(),  # Each test would count toward the recompile limit of a compiled layer.
+        force_eager(),  # Otherwise, each test would count toward a layer's recompile limit.
         _probing(model, device),
         preserve_fsdp_forward_order(model),
         running(conversion),
@@ -85,7 +86,7 @@ def probe(conversion: TextConversion, device: torch.device) -> None:
 
 
 def _call_model(model: nn.Module, tokens: Tensor) -> object:
-    """Call a text model without a cache, in a way that the signature of a subclass allows."""
+    """Call a text model with no cache, allowing for subclasses that have a different signature."""
     parameters = Parameters.of(model.forward)
     options = {}
     if parameters.accepts("use_cache"):
@@ -96,7 +97,7 @@ def _call_model(model: nn.Module, tokens: Tensor) -> object:
 
 
 def _succeeds(test: Callable[[], object]) -> bool:
-    """Return False if a test does, or raises. Models fail in arbitrary ways on odd arguments."""
+    """Return False if ``test`` returns False or raises, as models may do on unusual inputs."""
     try:
         return test() is not False
     except (ExchangeError, torch.OutOfMemoryError):
@@ -106,7 +107,7 @@ def _succeeds(test: Callable[[], object]) -> bool:
 
 
 class _LayerTester:
-    """Tests modules at the moment of their call, when FSDP has gathered their parameters."""
+    """Tests each module just as it's called, since that's when FSDP has gathered its parameters."""
 
     def __init__(self, conversion: TextConversion, seq_len: int, poisoned_token: int) -> None:
         self._conversion = conversion
@@ -121,9 +122,9 @@ class _LayerTester:
         args: tuple[object, ...],
         kwargs: dict[str, object],
     ) -> None:
-        """Test a module. This is its forward pre-hook."""
+        """Test a module. This method is registered as the module's forward pre-hook."""
         if self._is_busy:
-            return  # The test of a layer is calling one of its blocks.
+            return  # We're in the middle of testing a layer, and this is one of its blocks.
         arguments = forward.bind(args, kwargs)
         self._update_seq_len(arguments)
         self._is_busy = True
@@ -138,7 +139,7 @@ class _LayerTester:
             forward.token_arguments = token_arguments
 
     def _update_seq_len(self, arguments: CallArguments) -> None:
-        """Adopt the length of the hidden states, to which a model such as Longformer pads."""
+        """Take the sequence length from the hidden states, since models like Longformer pad it."""
         tensors = [x for x in arguments.values() if isinstance(x, Tensor)]
         if tensors and tensors[0].dim() == 3:
             self._seq_len = max(self._seq_len, tensors[0].size(1))
@@ -158,12 +159,13 @@ class _LayerTester:
         return TokenArguments(rows=frozenset(rows), masks=frozenset(masks))
 
     def _may_mix_in_other_calls(self, forward: ProbedForward, arguments: TokenArguments) -> bool:
-        """Recognize what a test of a few tokens in evaluation mode cannot show."""
+        """Detect token mixing that wouldn't show up in a short test in eval mode."""
         modules = list(forward.module.modules())
         if any(isinstance(module, nn.BatchNorm1d | nn.SyncBatchNorm) for module in modules):
-            return True  # It mixes tokens only in training.
+            return True  # Batch norm only mixes tokens in training mode.
         if forward in self._conversion.sublayers:
-            # A block that takes more than hidden states may mix tokens only in long sequences.
+            # If a block takes per-token inputs besides the hidden states, it might mix tokens in
+            # longer sequences.
             return len(arguments.rows | arguments.masks) != 1
         layer_types = getattr(self._conversion.text_model.config, "layer_types", None) or ()
         if not _KNOWN_LAYER_TYPES.issuperset(layer_types):
@@ -171,7 +173,7 @@ class _LayerTester:
         return any(_depends_on_length(module) for module in modules)
 
     def _is_independent(self, forward: ProbedForward, arguments: CallArguments) -> bool:
-        """Test that only attention mixes tokens, and that nothing depends on their place."""
+        """Test that only attention mixes tokens, and that token positions don't matter."""
         if self._spreads_nan(forward, arguments):
             return False
         return self._is_position_independent(forward, arguments)
@@ -179,7 +181,8 @@ class _LayerTester:
     def _spreads_nan(self, forward: ProbedForward, arguments: CallArguments) -> bool:
         """Return whether one token affects another.
 
-        NaN needs no tolerance, so this also works in bf16 and through zero-initialized weights.
+        Checking for NaN doesn't require a tolerance, so it works even in bf16 or with
+        zero-initialized weights.
         """
 
         def poison(x: Tensor, dim: int) -> Tensor:
@@ -196,7 +199,7 @@ class _LayerTester:
         return False
 
     def _is_position_independent(self, forward: ProbedForward, arguments: CallArguments) -> bool:
-        """Return whether a token gives the same result at another place of a shorter sequence."""
+        """Return whether a token's result stays the same at another position in a shorter input."""
         half = self._seq_len // 2
 
         def keep(x: Tensor, _dim: int) -> Tensor:
@@ -217,10 +220,10 @@ class _LayerTester:
     def _run(
         self, forward: ProbedForward, arguments: CallArguments, change: TokenChange, rows: int
     ) -> list[Tensor]:
-        """Run a module with changed arguments, and let each token attend only to itself.
+        """Run a module on modified arguments, with each token attending only to itself.
 
         Returns:
-            The inputs of attention and the outputs of the module, each of shape (rows, features).
+            The attention inputs and the module's outputs, each of shape (rows, features).
         """
         activations: list[Tensor] = []
 
@@ -253,7 +256,7 @@ class _LayerTester:
 
 
 def _depends_on_length(module: nn.Module) -> bool:
-    """Recognize the options that count tokens, but have no effect on the first thousands."""
+    """Detect options that depend on sequence length but only kick in after thousands of tokens."""
     if getattr(module, "attn_temperature_tuning", False):
         return True
     rope_type = str(getattr(module, "rope_type", ""))
@@ -261,7 +264,7 @@ def _depends_on_length(module: nn.Module) -> bool:
 
 
 def _map_tensors(function: Callable[[Tensor], object], tree: Any) -> Any:
-    """Like ``tree_map``, but also copy the custom dictionaries into which layers write."""
+    """Like ``tree_map``, but also copy the custom dicts that layers write to."""
     if type(tree) in (tuple, list):
         return type(tree)(_map_tensors(function, x) for x in tree)
     if isinstance(tree, Mapping):
@@ -273,15 +276,16 @@ def _map_tensors(function: Callable[[Tensor], object], tree: Any) -> Any:
 
 @contextmanager
 def _probing(model: nn.Module, device: torch.device) -> Iterator[None]:
-    """Switch to evaluation mode, disable gradients and the user's hooks, and then undo all that."""
-    # Weight casts that autocast caches under no_grad would get no gradient in the training step.
+    """Temporarily switch to eval mode and disable gradients and the user's hooks."""
+    # Disable autocast's weight cache. If the training step reused casts that were cached under
+    # no_grad, those weights wouldn't get gradients.
     uses_autocast = torch.is_autocast_enabled(device.type)
     autocast = torch.autocast(device.type, enabled=uses_autocast, cache_enabled=False)
     weights = [p for p in model.parameters() if not p.is_inference()]
     versions = [tensor_version(weight) for weight in weights]
 
-    # Children, buffers, modes and hooks are always restored. Other attributes are restored only if
-    # no weight has changed.
+    # We always restore children, buffers, training modes and hooks. Other attributes are only
+    # restored if the weights haven't changed.
     with ExitStack() as undo, ExitStack() as undo_attributes, torch.no_grad(), autocast:
         for module in model.modules():
             attributes = vars(module)
@@ -291,18 +295,19 @@ def _probing(model: nn.Module, device: torch.device) -> Iterator[None]:
             undo.callback(hooks.__setitem__, key, hooks[key])
             hooks[key] = _ignore_call
         yield
-        # A model that rescales its weights for evaluation, as RWKV does, must remember that.
+        # Some models, such as RWKV, rescale their weights for evaluation and record that in an
+        # attribute, which we must not reset.
         has_changed_weights = [tensor_version(weight) for weight in weights] != versions
         if has_changed_weights:
             undo_attributes.pop_all()
 
 
 def _isolate(module: nn.Module, undo: ExitStack) -> None:
-    """Put one module in evaluation mode, such that ``undo`` restores its children and buffers."""
+    """Put one module in eval mode, and add callbacks to ``undo`` that restore its state."""
     for name, child in module.named_children():
-        undo.callback(setattr, module, name, child)  # BigBird replaces its attention.
+        undo.callback(setattr, module, name, child)  # BigBird swaps out its attention module.
     for name, buffer in module.named_buffers(recurse=False):
-        # Modules such as quantization observers would otherwise remember the probe.
+        # Use a copy, so that the probe doesn't affect stateful modules like quantization observers.
         undo.callback(setattr, module, name, buffer)
         setattr(module, name, buffer.clone())
     undo.callback(setattr, module, "training", module.training)
@@ -310,13 +315,14 @@ def _isolate(module: nn.Module, undo: ExitStack) -> None:
 
 
 def _ignore_call(*_args: object) -> None:
-    """Take the place of a hook."""
+    """Do nothing. This replaces the user's hooks during the probe."""
 
 
 def _is_close(actual: Tensor, expected: Tensor, dtype: torch.dtype) -> bool:
-    """Return whether the median relative error of the tokens is small for ``dtype``.
+    """Return whether the median per-token relative error is small for ``dtype``.
 
-    The median ignores single tokens that a rounding error has routed to a different expert.
+    Using the median ignores the occasional token that's routed to a different expert because of
+    rounding error.
     """
     difference = actual.float() - expected.float()
     magnitudes = expected.float().norm(dim=1).clamp(min=1e-30)
@@ -326,7 +332,7 @@ def _is_close(actual: Tensor, expected: Tensor, dtype: torch.dtype) -> bool:
 
 
 class _EagerThreads:
-    """Counts the threads in :func:`force_eager`, since the compiler's stance is global."""
+    """Counts the threads inside :func:`force_eager`, since the compiler stance is process-wide."""
 
     lock = threading.Lock()
     count = 0
@@ -335,7 +341,7 @@ class _EagerThreads:
 
 @contextmanager
 def force_eager() -> Iterator[None]:
-    """Ignore ``torch.compile`` in this block, even on modules that are compiled individually."""
+    """Disable ``torch.compile`` in this block, even for modules that were compiled individually."""
     with _EagerThreads.lock:
         if _EagerThreads.count == 0:
             _EagerThreads.stance.enter_context(torch.compiler.set_stance("force_eager"))

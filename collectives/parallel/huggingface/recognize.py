@@ -1,4 +1,4 @@
-"""Recognizes the models of transformers and PEFT."""
+"""Recognizes transformers and PEFT models."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _WITHOUT_TRANSFORMERS = (
 
 
 def unwrap_peft(model: nn.Module) -> nn.Module:
-    """Return the model that PEFT has wrapped, or else ``model`` itself."""
+    """Return the base model inside a PEFT wrapper, or ``model`` itself if it isn't wrapped."""
     get_base_model = getattr(model, "get_base_model", None)
     if get_base_model is None:
         return model
@@ -28,9 +28,10 @@ def unwrap_peft(model: nn.Module) -> nn.Module:
 
 
 def find_embedding(module: nn.Module) -> nn.Module | None:
-    """Return the embedding of a model that takes no tokens, such as ViT, or None if it does."""
+    """Return the embedding module for a non-text model such as ViT, or None for a text model."""
     model = cast("PreTrainedModel", module)
-    # A wrapper may forward attributes to the model inside it, but its class does not have them.
+    # Check the class rather than the instance, since wrappers may forward attribute lookups to the
+    # model inside.
     is_transformers_model = hasattr(type(model), "can_generate")
     if not is_transformers_model or model.config.is_encoder_decoder:
         raise ArgumentError(

@@ -1,8 +1,9 @@
-"""Lists and checks the library versions and names that this package relies on.
+"""Lists and checks the library versions and APIs that this package relies on.
 
-These libraries change quickly, and some of the names are not part of their public API. A module
-calls :func:`check_library` before it changes any object of the user's, so that a release which has
-dropped a name causes one clear error. To rely on one more name, add it to a table below.
+These libraries change quickly, and some of the names we use are private. Our modules call
+:func:`check_library` before modifying any of the user's objects, so if a new release removes a
+name, the user gets a single clear error. If you start relying on another name, add it to one of the
+tables below.
 """
 
 from __future__ import annotations
@@ -22,14 +23,14 @@ from ..arguments import Parameters
 
 
 class Library(NamedTuple):
-    """What this package needs of another library.
+    """This package's requirements for another library.
 
     Attributes:
-        name: The name under which the library is imported.
-        minimum: Its oldest supported version, as in ``pyproject.toml``.
-        tested: The versions with which the tests have run.
-        names: Maps each name, written as ``"module:attribute"``, to the parameters that it must
-            have if it is a function.
+        name: The library's import name.
+        minimum: The oldest supported version, matching ``pyproject.toml``.
+        tested: The versions we've run the tests with.
+        names: Maps each required name, written as ``"module:attribute"``, to the parameters it must
+            have if it's a function.
     """
 
     name: str
@@ -55,7 +56,7 @@ TRANSFORMERS = Library(
         "transformers.utils.output_capturing:_active_collector.get": (),  # This one is private.
         "transformers.modeling_layers:GradientCheckpointingLayer": (),
         "transformers.masking_utils:bidirectional_mask_function": (),
-        # The arguments of a mask function describe the mask to the ring.
+        # Ring attention gets its description of the mask from these arguments.
         "transformers.masking_utils:sdpa_mask": (
             "allow_is_bidirectional_skip",
             "allow_is_causal_skip",
@@ -71,10 +72,10 @@ TRANSFORMERS = Library(
         "transformers.masking_utils:eager_mask": ("dtype",),
     },
 )
-# The attributes that the configuration of a text model must have. This one is private.
+# Attributes that a text model's config must have. This one is private.
 CONFIG_ATTRIBUTES = ("_attn_implementation",)
-# Functions that a modeling file may define, with their leading parameters. No model has all of
-# them, and one that lacks a function runs that part on sharded tensors, which is exact.
+# Functions that a modeling file may define, along with their leading parameters. No model has all
+# of them. If one is missing, that computation runs on sharded tensors, which is still correct.
 _DELTA_RULE = ("query", "key", "value", "g", "beta", "chunk_size", "initial_state")
 MODELING_FUNCTIONS: Mapping[str, tuple[str, ...]] = {
     "eager_attention_forward": ("module", "query", "key", "value", "attention_mask"),
@@ -101,7 +102,7 @@ MODELING_FUNCTIONS: Mapping[str, tuple[str, ...]] = {
     "mamba_inner_fn": (),
 }
 
-# What trainer.py needs of transformers.
+# The transformers APIs that trainer.py relies on.
 TRAINER = TRANSFORMERS._replace(
     names={
         "transformers:Trainer.floating_point_ops": ("inputs",),
@@ -118,7 +119,8 @@ ACCELERATE = Library(
     minimum="1.15",
     tested="1.15",
     names={
-        # trainer.py overrides these. If one were renamed, it would count ranks again.
+        # trainer.py overrides these. If accelerate renamed one, our override would be bypassed, and
+        # the method would count ranks instead of replicas.
         "accelerate:Accelerator.backward": (),
         "accelerate:Accelerator.check_trigger": (),
         "accelerate:Accelerator.gather": ("tensor",),
@@ -152,11 +154,11 @@ ACCELERATOR_ATTRIBUTES = (
 
 
 def check_library(library: Library, *, operation: str, hint: str) -> None:
-    """Raise unless the installed library is recent enough, and has all names that we rely on.
+    """Raise if the installed library is too old or is missing any of the names we rely on.
 
     Args:
-        library: One of the tables of this module.
-        operation: The function that the user has called, for the message.
+        library: One of the tables in this module.
+        operation: The function that the user called, for the error message.
         hint: What the user can do instead of installing another version.
     """
     if _release(_installed_version(library)) < _release(library.minimum):
@@ -176,7 +178,7 @@ def check_library(library: Library, *, operation: str, hint: str) -> None:
 def check_attributes(
     library: Library, instance: object, names: Iterable[str], *, operation: str, hint: str
 ) -> None:
-    """Like :func:`check_library`, for the attributes that only an instance of a class has."""
+    """Like :func:`check_library`, but for instance attributes that don't exist on the class."""
     for name in names:
         if not hasattr(instance, name):
             problem = f"has no {type(instance).__name__}.{name}"
@@ -184,10 +186,10 @@ def check_attributes(
 
 
 def has_assumed_parameters(function: Callable[..., object], function_name: str) -> bool:
-    """Return whether one of ``MODELING_FUNCTIONS`` begins with the parameters that we assume."""
+    """Return whether a function's leading parameters match its ``MODELING_FUNCTIONS`` entry."""
     if isinstance(function, nn.Module):
-        # The kernels package turns a function into a module. It may later replace the forward of
-        # the instance, but that of the class keeps the signature.
+        # The kernels package turns functions into modules. It may later replace forward on the
+        # instance, so use the class's forward, which keeps the original signature.
         function = MethodType(type(function).forward, function)
     assumed = MODELING_FUNCTIONS[function_name]
     leading = Parameters.of(function).positional[: len(assumed)]
@@ -196,7 +198,7 @@ def has_assumed_parameters(function: Callable[..., object], function_name: str) 
 
 @cache
 def assumed_parameters(function_name: str) -> Parameters:
-    """Return the parameters by which to name the arguments of one of ``MODELING_FUNCTIONS``."""
+    """Return the expected parameters for a function listed in ``MODELING_FUNCTIONS``."""
     names = MODELING_FUNCTIONS[function_name]
     return Parameters(positional=names, keywords=frozenset(names), takes_any_keyword=True)
 
@@ -206,13 +208,13 @@ def _installed_version(library: Library) -> str:
 
 
 def _release(version: str) -> list[int]:
-    """Return the major and minor number of a version, such as [5, 28] for "5.28.0.dev0"."""
+    """Return the major and minor version numbers, e.g. [5, 28] for "5.28.0.dev0"."""
     numbers = re.findall(r"\d+", version)
     return [int(number) for number in numbers[:2]]
 
 
 def _has_parameter(function: object, name: str) -> bool:
-    # ``**kwargs`` does not count, because it would swallow a parameter that has been renamed.
+    # ``**kwargs`` doesn't count, because it would silently swallow a renamed parameter.
     return callable(function) and name in Parameters.of(function).keywords
 
 

@@ -1,8 +1,9 @@
-"""Wraps the router logits that an MoE layer records locally in sharded tensors.
+"""Converts the router logits recorded by a local MoE layer into sharded tensors.
 
-With ``output_router_logits=True``, a hook of transformers on each router appends its logits to a
-list. The model then returns that list, and computes its auxiliary loss from it. The routers of a
-local layer see only this rank's tokens, so the layer replaces their entries when it ends.
+With ``output_router_logits=True``, transformers adds a hook to each router that appends its logits
+to a list. The model returns that list and uses it to compute the auxiliary loss. When a layer runs
+on local tensors, its routers only see this rank's tokens, so we replace their entries with sharded
+tensors once the layer finishes.
 """
 
 from __future__ import annotations
@@ -18,12 +19,12 @@ if TYPE_CHECKING:
 
 
 def records_router_logits(model: PreTrainedModel) -> bool:
-    """Return whether a model collects router logits with hooks, and not from its layers' output."""
+    """Return whether a model collects router logits with hooks rather than from layer outputs."""
     return "router_logits" in model.can_record_outputs
 
 
 def recorded_router_logits() -> list[Tensor]:
-    """Return the list to which the routers append in this thread, or else an empty one."""
+    """Return the list that this thread's routers append to, or an empty list if there isn't one."""
     from transformers.utils.output_capturing import _active_collector
 
     collected = _active_collector.get() or {}  # type: ignore[no-untyped-call]
@@ -32,10 +33,11 @@ def recorded_router_logits() -> list[Tensor]:
 
 
 def router_layout(logits: Tensor, tokens: Layout, batch_size: int) -> Layout:
-    """Return the layout of a local router's logits, given one with the tokens in dimension -2.
+    """Return the layout for a local router's logits. ``tokens`` has the tokens in dimension -2.
 
-    Most routers flatten the batch to ``(batch_size * seq_len, num_experts)``. If the ranks 0, 1, 0
-    own the runs of one sample, then they own those of two samples in the order 0, 1, 0, 0, 1, 0.
+    Most routers flatten the batch to ``(batch_size * seq_len, num_experts)``, so the ownership
+    pattern repeats for each sample. If one sample's runs belong to ranks 0, 1, 0, then two samples'
+    runs belong to ranks 0, 1, 0, 0, 1, 0.
     """
     split = tokens.splits[-2]
     if logits.shape[-2:-1] == (batch_size * split.count,):

@@ -1,4 +1,4 @@
-"""Stores a text model's conversion, and tracks which one is running in each thread."""
+"""Stores a text model's conversion and tracks which conversion is running in each thread."""
 
 from __future__ import annotations
 
@@ -27,8 +27,8 @@ class TokenArguments(NamedTuple):
     """The names of the arguments that depended on the tokens when the probe tested a module.
 
     Attributes:
-        rows: Those with one row per token, such as "hidden_states" and "position_embeddings".
-        masks: Those that were a ``LazyMask``.
+        rows: Arguments with one row per token, such as "hidden_states" and "position_embeddings".
+        masks: Arguments that were a ``LazyMask``.
     """
 
     rows: frozenset[str]
@@ -39,23 +39,24 @@ class ProbedForward(Override):
     """An override of a module's ``forward`` that stores the result of probing that module.
 
     Attributes:
-        token_arguments: What the probe tested, or None if the module didn't pass.
+        token_arguments: The per-token arguments that the probe tested, or None if the test failed.
     """
 
     token_arguments: TokenArguments | None = None
 
 
 class TextConversion(SequenceConversion):
-    """The conversion of a model of transformers that takes tokens.
+    """A conversion for a transformers model that takes tokens as input.
 
     Attributes:
-        method: How attention is computed, as passed to ``context_parallel``.
-        layers: The override of each layer of the text model.
-        sublayers: Those of the blocks directly inside these layers, such as attention and MLP.
-        probed_structure: The classes of the modules when the layers were last tested.
-        has_labels: Whether the latest call has been given an argument named ``labels``.
-        inner_outputs: The options, such as "output_attentions", by which the latest call has asked
-            for results from inside the layers.
+        method: The attention method passed to ``context_parallel``.
+        layers: The overrides for the text model's layers.
+        sublayers: The overrides for the blocks directly inside those layers, such as attention and
+            the MLP.
+        probed_structure: The class names of the text model's modules when it was last probed.
+        has_labels: Whether the most recent call had a ``labels`` argument.
+        inner_outputs: The options that the most recent call used to request intermediate results
+            from the layers, such as "output_attentions".
     """
 
     model: PreTrainedModel
@@ -73,19 +74,19 @@ class TextConversion(SequenceConversion):
 
     @property
     def text_model(self) -> PreTrainedModel:
-        """The part of the model that contains the layers which process the tokens."""
+        """The submodule that contains the token-processing layers."""
         return find_text_model(self.model)
 
     @property
     def is_decoder(self) -> bool:
-        """Whether the model can keep a cache."""
+        """Whether the model can use a cache."""
         if self.model.can_generate():
             return True
         return any(getattr(module, "is_causal", False) for module in self.model.modules())
 
     def begin_call(self, batch: Sequence[Tensor]) -> None:
-        """Check that the ranks agree on batch and weights, and share their random state."""
-        intercept_trl_head()  # TRL may have been imported since the conversion.
+        """Check that all ranks have the same batch and weights, and sync their random state."""
+        intercept_trl_head()  # TRL may have been imported after the model was converted.
         super().begin_call(batch)
         for layer in self.layers:
             intercept_checkpoint(layer.module)
@@ -98,21 +99,25 @@ class TextConversion(SequenceConversion):
 
 
 def find_text_model(model: PreTrainedModel) -> PreTrainedModel:
-    """Return the part of a transformers model that contains the layers which process the tokens."""
+    """Return the submodule of a transformers model that contains the token-processing layers."""
     backbone = cast("PreTrainedModel", model.base_model)
     decoder: PreTrainedModel = backbone.get_decoder()  # type: ignore[no-untyped-call]
-    is_full_model = hasattr(decoder, "main_input_name")  # It may also be a mere stack of layers.
+    is_full_model = hasattr(decoder, "main_input_name")  # It could also be just a stack of layers.
     if is_full_model:
         return decoder
     return backbone
 
 
-# For each thread, the conversion whose sharded call is running. Dynamo cannot trace a ContextVar.
+# Maps each thread to the conversion that's running a sharded call in it. We don't use a ContextVar
+# because Dynamo can't trace one.
 _running: dict[int, TextConversion] = {}
 
 
-class running:  # noqa: N801 - It is used like a function, as is torch.no_grad.
-    """Marks a sharded call in this thread, for wrappers whose arguments do not reveal it."""
+class running:  # noqa: N801 - It's used like a function, similar to torch.no_grad.
+    """Marks this thread as being inside a sharded call.
+
+    Wrappers check this when they can't tell from their arguments.
+    """
 
     def __init__(self, conversion: TextConversion) -> None:
         self._conversion = conversion
@@ -133,10 +138,10 @@ class running:  # noqa: N801 - It is used like a function, as is torch.no_grad.
 
 @disable_compile
 def running_conversion() -> TextConversion | None:
-    """Return the conversion of the innermost sharded call of this thread."""
+    """Return the conversion for this thread's innermost sharded call."""
     return _running.get(threading.get_ident())
 
 
 def is_any_running() -> bool:
-    """Return whether any thread is in a sharded call. This does not break a compiled graph."""
+    """Return whether any thread is in a sharded call, without causing a graph break."""
     return bool(_running)

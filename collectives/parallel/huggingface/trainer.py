@@ -1,16 +1,17 @@
-"""Makes the Trainer of transformers treat the ranks that split a sample as one process.
+"""Makes a transformers Trainer treat the ranks that split a sample as a single process.
 
-A Trainer asks its ``Accelerator`` how many processes there are, and lets it divide the data and
-gather token counts, metrics and predictions. This module makes that one object treat each
-data-parallel replica as a process. Gradients need no correction, because their mean over all ranks
-is their mean over the replicas.
+A Trainer relies on its ``Accelerator`` to count processes, divide up the data, and gather token
+counts, metrics and predictions. We patch the Accelerator so that it treats each data-parallel
+replica as one process. Gradients don't need correcting, because averaging them over all ranks gives
+the same result as averaging over the replicas.
 
-On ``Mesh((2, 2), axes=("data", "context"))`` with ``replicate="context"``, ranks 0 and 1 both
-report ``process_index`` 0, ranks 2 and 3 report 1, and ``num_processes`` is 2. Rank 0 gathers
-metrics with rank 2, and rank 1 with rank 3.
+For example, on ``Mesh((2, 2), axes=("data", "context"))`` with ``replicate="context"``, ranks 0 and
+1 both report a ``process_index`` of 0, ranks 2 and 3 report 1, and ``num_processes`` is 2. Rank 0
+gathers metrics with rank 2, and rank 1 with rank 3.
 
-The Accelerator of a plain training loop is changed in the same way. Neither transformers nor
-accelerate is imported here, because whoever has one of these objects has already done so.
+An Accelerator in a custom training loop is patched the same way. We don't need to import
+transformers or accelerate here, since anyone who passes us one of these objects has already done
+so.
 """
 
 from __future__ import annotations
@@ -47,7 +48,7 @@ if TYPE_CHECKING:
     from ..axes import Axis
     from ..conversion import Conversion
 
-# These packages are optional, so type checkers do not see their classes.
+# These packages are optional, so type checkers can't see their classes.
 Trainer: TypeAlias = Any
 Accelerator: TypeAlias = Any
 PreparedLoader: TypeAlias = Any
@@ -58,7 +59,7 @@ _WITHOUT_REPLICATE = "omit replicate= and train without splitting the model"
 
 
 def replicate_trainer(trainer: Trainer, axes: Sequence[Axis]) -> None:
-    """Make a Trainer give the same batches to the ranks along ``axes``, and count them as one."""
+    """Make a Trainer treat the ranks along ``axes`` as one process and give them the same batch."""
     accelerator = trainer.accelerator
     _check_accelerator(accelerator)
     _check_trainer(trainer)
@@ -72,7 +73,7 @@ def replicate_trainer(trainer: Trainer, axes: Sequence[Axis]) -> None:
 def replicate_accelerator(
     accelerator: Accelerator, model: nn.Module | None, axes: Sequence[Axis]
 ) -> None:
-    """Do the same as :func:`replicate_trainer` for a plain loop that trains ``model``."""
+    """Like :func:`replicate_trainer`, but for a custom training loop that trains ``model``."""
     _check_accelerator(accelerator)
     if not isinstance(model, nn.Module):
         raise rank_error(
@@ -94,7 +95,7 @@ def _rank_of(accelerator: Accelerator) -> RankAndSize:
 
 
 def _check_accelerator(accelerator: Accelerator) -> None:
-    """Refuse an Accelerator that keeps its own account of which ranks share a batch."""
+    """Reject an Accelerator that has its own way of tracking which ranks share a batch."""
     _check_names(requirements.ACCELERATE, accelerator, requirements.ACCELERATOR_ATTRIBUTES)
     backend = accelerator.distributed_type.value
     is_ddp = backend.startswith("MULTI_")
@@ -113,7 +114,7 @@ def _check_accelerator(accelerator: Accelerator) -> None:
 
 
 def _check_trainer(trainer: Trainer) -> None:
-    """Refuse a Trainer that counts processes or divides work without asking its Accelerator."""
+    """Reject a Trainer that bypasses its Accelerator when counting processes or dividing work."""
     args = trainer.args
     _check_names(requirements.TRAINER, trainer, requirements.TRAINER_ATTRIBUTES)
     _check_names(requirements.TRAINER, args, requirements.TRAINING_ARGUMENTS_ATTRIBUTES)
@@ -142,7 +143,7 @@ def _check_names(library: requirements.Library, instance: object, names: Sequenc
 
 
 def _has_loss_that_gathers(trainer: Trainer) -> bool:
-    """Return whether a loss of Sentence Transformers takes its negatives from all ranks."""
+    """Return whether a Sentence Transformers loss gathers its negatives from all ranks."""
     loss = getattr(trainer, "loss", None)
     losses = loss.values() if isinstance(loss, dict) else [loss]  # There may be one per dataset.
     modules: list[nn.Module] = []
@@ -177,7 +178,7 @@ class _Replicas(NamedTuple):
     Attributes:
         exchange: An Exchange over all ranks.
         group: This rank's counterpart in each replica.
-        is_first: Whether this is the first rank of its replica.
+        is_first: Whether this rank is the first one in its replica.
     """
 
     exchange: Exchange
@@ -196,21 +197,21 @@ class _Replicas(NamedTuple):
 
     @property
     def axes(self) -> list[int]:
-        """The mesh axes along which the batches differ."""
+        """The mesh axes along which ranks get different batches."""
         shape = self.group.mesh.shape
         return [axis for axis in self.group.axes if shape[axis] > 1]
 
 
 class _ReplicaFinder:
-    """Finds the replicas on the mesh over which a model has been converted.
+    """Finds the replicas by looking at the mesh that the model was converted with.
 
-    The adapter does not know that mesh: it is created before the Exchange, which contacts it only
-    after data has been loaded.
+    We can't get the mesh from the adapter. The adapter is created before the Exchange, and the
+    Exchange doesn't call it until after data has been loaded.
 
     Args:
-        get_model: Returns the model, which ``model_init`` may replace at any time.
-        axes: The mesh axes along which batches are replicated.
-        where: The rank of this process in the whole job.
+        get_model: Returns the current model, which ``model_init`` may replace at any time.
+        axes: The mesh axes that batches are replicated along.
+        where: This process's global rank and the world size.
     """
 
     def __init__(
@@ -223,10 +224,10 @@ class _ReplicaFinder:
         self._replicas: _Replicas | None = None
 
     def find(self) -> _Replicas:
-        """Return the replicas. They stay known after the process group has been destroyed."""
+        """Return the replicas. The result is cached, so it outlives the process group."""
         conversions = find_conversions(self.get_model())
         if not conversions and self._replicas is not None:
-            return self._replicas  # The conversion has been removed, but the loaders remain.
+            return self._replicas  # The conversion was removed, but its loaders still exist.
         if not conversions:
             raise rank_error(
                 self.where,
@@ -258,18 +259,18 @@ class _ReplicaFinder:
         return _Replicas(exchange, counterparts, is_first=own_replica.position == 0)
 
     def _check_axes(self, replicas: _Replicas, conversions: Sequence[Conversion]) -> None:
-        """Raise unless the ranks that get the same batch are those that split it."""
+        """Raise unless batches are replicated along the same axes that the model splits them on."""
         mesh = replicas.group.mesh
 
         def names_of(axes: Sequence[Axis]) -> tuple[str, ...]:
-            """Normalize axes. One that has a single rank makes no difference."""
+            """Normalize axes to names, dropping single-rank axes since they have no effect."""
             indices = {index_of_axis(mesh, axis, _OPERATION) for axis in axes}
             return tuple(mesh.axes[index] for index in sorted(indices) if mesh.shape[index] > 1)
 
         split_axes: list[Axis] = []
         for conversion in conversions:
             if conversion.exchange.topology != mesh:
-                return  # The axes cannot be compared, but the models still compare their batches.
+                return  # We can't compare the axes, but the models will still check their batches.
             split_axes += conversion.axes
         split = names_of(split_axes)
         replicated = names_of(self.axes)
@@ -284,9 +285,9 @@ class _ReplicaFinder:
 
 
 def _change_trainer(trainer: Trainer) -> None:
-    """Correct the few places in which a Trainer bypasses its Accelerator."""
+    """Patch the few places where a Trainer bypasses its Accelerator."""
     accelerator = trainer.accelerator
-    # The Trainer has stored the method of the Accelerator's former class.
+    # The Trainer saved a reference to this method before we changed the Accelerator's class.
     trainer.gather_function = partial(
         accelerator.gather_for_metrics, use_gather_object=trainer.args.eval_use_gather_object
     )
@@ -307,7 +308,7 @@ def _change_trainer(trainer: Trainer) -> None:
     trainer.get_total_train_batch_size = batch_size_of_replicas
     trainer.floating_point_ops = share_of_operations
 
-    # Resuming in the middle of an epoch creates a new loader. transformers 5.20 has no such method.
+    # Resuming mid-epoch creates a new loader. This method doesn't exist in transformers 5.20.
     if hasattr(trainer, "get_resumed_dataloader"):
         resume = trainer.get_resumed_dataloader
 
@@ -316,7 +317,8 @@ def _change_trainer(trainer: Trainer) -> None:
 
         trainer.get_resumed_dataloader = resume_for_replicas
 
-    # Only rank 0 writes a checkpoint, and Sentence Transformers runs the model for its model card.
+    # Pause sharding while saving. Only rank 0 saves, and Sentence Transformers runs the model at
+    # that point to generate its model card.
     save_model = trainer.save_model
 
     @wraps(save_model)
@@ -333,7 +335,7 @@ def _change_trainer(trainer: Trainer) -> None:
 
 
 def _change_accelerator(accelerator: Accelerator, finder: _ReplicaFinder) -> None:
-    # Others hold references to this object, so its class changes instead of its identity.
+    # Other objects already refer to this Accelerator, so change its class instead of replacing it.
     bases = (_ReplicaAccelerator, type(accelerator))
     accelerator.__class__ = type("ReplicaAccelerator", bases, {})
     accelerator.replica_finder = finder
@@ -342,7 +344,7 @@ def _change_accelerator(accelerator: Accelerator, finder: _ReplicaFinder) -> Non
 
 
 def _step_once_per_replica(scheduler: PreparedScheduler, accelerator: Accelerator) -> None:
-    """Correct a prepared scheduler, which takes one step per process in each of its own."""
+    """Make a prepared scheduler advance once per replica on each step, not once per process."""
     step = type(scheduler).step
     scheduler.step = partial(_call_with_replica_count, accelerator, step, scheduler)
 
@@ -350,9 +352,9 @@ def _step_once_per_replica(scheduler: PreparedScheduler, accelerator: Accelerato
 def _call_with_replica_count(
     accelerator: Accelerator, function: Callable[..., object], /, *args: object, **kwargs: object
 ) -> object:
-    """Call a function of accelerate that takes the number of processes from its global state.
+    """Call an accelerate function with the global process count set to the number of replicas.
 
-    The function must not communicate, because accelerate sizes its buffers by the same number.
+    The function must not communicate, because accelerate uses the same count to size its buffers.
     """
     states = [sys.modules["accelerate"].PartialState(), accelerator.state]
     process_count = accelerator.state.num_processes
@@ -373,14 +375,14 @@ else:
 
 
 class _ReplicaAccelerator(_AcceleratorBase):  # type: ignore[misc]
-    """Overrides the methods of an Accelerator that count processes, so that they count replicas.
+    """Overrides an Accelerator's methods so that they count replicas instead of processes.
 
-    ``state`` still describes the processes, and with it ``is_main_process`` and the barriers.
-    ``pad_across_processes`` needs no override, because the longest tensor of all ranks is the
-    longest of all replicas.
+    ``state`` still describes the actual processes, so ``is_main_process`` and barriers are
+    unaffected. ``pad_across_processes`` doesn't need an override, because the maximum length is the
+    same whether you take it over ranks or over replicas.
 
     Attributes:
-        check_wrapped: Raises if a Trainer's model does not average its gradients.
+        check_wrapped: Raises an error if the Trainer's model doesn't average its gradients.
     """
 
     replica_finder: _ReplicaFinder
@@ -404,7 +406,7 @@ class _ReplicaAccelerator(_AcceleratorBase):  # type: ignore[misc]
         return bool(self.state.is_last_process)
 
     def prepare_model(self, model: nn.Module, *args: object, **kwargs: object) -> object:
-        # After evaluate(), accelerate takes the model for prepared, and would not wrap it in DDP.
+        # After evaluate(), accelerate considers the model prepared and wouldn't wrap it in DDP.
         is_for_training = not kwargs.get("evaluation_mode")
         if is_for_training and not _averages_gradients(model):
             vars(model).pop("_is_accelerate_prepared", None)
@@ -429,12 +431,12 @@ class _ReplicaAccelerator(_AcceleratorBase):  # type: ignore[misc]
         return self.adapt_loader_to_replicas(super().skip_first_batches(*args, **kwargs))
 
     def adapt_loader_to_replicas(self, loader: PreparedLoader) -> PreparedLoader:
-        """Correct what a loader takes from accelerate's global state instead of its Accelerator."""
+        """Patch the places where a loader uses accelerate's global state, not its Accelerator."""
         dispatcher_class = sys.modules["accelerate.data_loader"].DataLoaderDispatcher
         if isinstance(loader, dispatcher_class):
             _dispatch_to_replicas(loader, self.replicas)
         if getattr(loader, "use_stateful_dataloader", False):
-            # It takes one prefetched batch per process off the position that it saves.
+            # When saving its position, the loader subtracts one prefetched batch per process.
             adjust = type(loader).adjust_state_dict_for_prefetch
             loader.adjust_state_dict_for_prefetch = partial(
                 _call_with_replica_count, self, adjust, loader
@@ -444,18 +446,20 @@ class _ReplicaAccelerator(_AcceleratorBase):  # type: ignore[misc]
     def join_uneven_inputs(
         self, joinables: object, even_batches: bool | None = None
     ) -> AbstractContextManager[object]:
-        if self.replicas.size == 1:  # Accelerate would look for a sampler that divides the batches.
+        # With one replica, the batches aren't divided, but accelerate would look for a sampler that
+        # divides them.
+        if self.replicas.size == 1:
             return nullcontext()
         context: AbstractContextManager[object]
         context = super().join_uneven_inputs(joinables, even_batches)
         return context
 
     def check_trigger(self) -> bool:
-        # One rank may have set the trigger alone, and the rest of its replica must stop as well.
+        # If only one rank set the trigger, the other ranks in its replica still have to stop.
         flag = self.flag_tensor
         if flag is None:
             flag = torch.tensor(0, device=self.device)
-        self.flag_tensor = super().reduce(flag, "sum")  # This spans all ranks.
+        self.flag_tensor = super().reduce(flag, "sum")  # Reduces over all ranks, not replicas.
         return bool(super().check_trigger())
 
     def on_process(
@@ -473,18 +477,21 @@ class _ReplicaAccelerator(_AcceleratorBase):  # type: ignore[misc]
         return on_first_rank_of_replica
 
     def profile(self, profile_handler: object = None) -> object:
-        # A trace is named after process_index, so the ranks of a replica would write the same file.
+        # Trace files are named by process_index, so ranks in a replica would overwrite each
+        # other's.
         original = super().profile.__func__
         return original(_WithGlobalRank(self), profile_handler)
 
     def split_between_processes(self, *args: object, **kwargs: object) -> object:
-        # This method of PartialState reads only attributes that an Accelerator has as well.
+        # We can pass self here, since this PartialState method only reads attributes that an
+        # Accelerator also has.
         state_class = sys.modules["accelerate"].PartialState
         return state_class.split_between_processes(self, *args, **kwargs)
 
     def gather(self, tensor: object) -> object:
         replicas = self.replicas
-        # Accelerate treats the items of every list as fields, even those of a list of dicts.
+        # Flatten first, because accelerate gathers each list item separately, even in a list of
+        # dicts.
         leaves, spec = pytree.tree_flatten(full_tensor(tensor))
         for axis in reversed(replicas.axes):  # Replicas are numbered in row-major order.
             with torch.no_grad():
@@ -492,7 +499,8 @@ class _ReplicaAccelerator(_AcceleratorBase):  # type: ignore[misc]
         return pytree.tree_unflatten(leaves, spec)
 
     def gather_for_metrics(self, input_data: object, use_gather_object: bool = False) -> object:
-        # This method drops the samples that pad the last batch. For tensors, it calls self.gather.
+        # The original method drops the samples that pad the last batch. For tensors, it calls
+        # self.gather.
         original = super().gather_for_metrics
         replicas = self.replicas
         data = full_tensor(input_data)
@@ -503,12 +511,13 @@ class _ReplicaAccelerator(_AcceleratorBase):  # type: ignore[misc]
         gathers_objects = has_objects or use_gather_object
         if replicas.size == 1 or not gathers_objects:
             return original(data)
-        # Accelerate concatenates the lists of all ranks, so one rank speaks for each replica.
+        # Accelerate concatenates the lists from all ranks, so only one rank per replica
+        # contributes.
         contribution = data if replicas.is_first else []
         return original(contribution, use_gather_object=True)
 
     def reduce(self, tensor: object, reduction: str = "sum", scale: float = 1.0) -> object:
-        # Like accelerate, this returns a copy, and ignores `scale`, which is meant for XLA.
+        # Like accelerate, we return a copy and ignore `scale`, which is meant for XLA.
         op: Any = reduction if reduction in ("mean", "max") else "sum"
         replicas = self.replicas
         reduced = pytree.tree_map(torch.clone, full_tensor(tensor))
@@ -519,7 +528,7 @@ class _ReplicaAccelerator(_AcceleratorBase):  # type: ignore[misc]
 
 
 class _WithGlobalRank:
-    """A view of an Accelerator in which ``process_index`` is the global rank again."""
+    """A proxy for an Accelerator that reports the global rank as its ``process_index``."""
 
     def __init__(self, accelerator: Accelerator) -> None:
         self.accelerator = accelerator
@@ -533,7 +542,7 @@ class _WithGlobalRank:
 
 
 def _seed_workers_by_replica(loader: PreparedLoader, replicas: _Replicas) -> None:
-    """The Trainer seeds workers by rank, but a replica needs the same random augmentations."""
+    """Seed workers by replica rather than by rank, so that random augmentations match within it."""
     seed_worker = loader.worker_init_fn
     if not isinstance(seed_worker, partial):
         return
@@ -544,7 +553,7 @@ def _seed_workers_by_replica(loader: PreparedLoader, replicas: _Replicas) -> Non
 
 @dataclass
 class _DispatcherState:
-    """What a ``DataLoaderDispatcher`` reads of accelerate's global state."""
+    """The fields of accelerate's global state that a ``DataLoaderDispatcher`` reads."""
 
     num_processes: int
     process_index: int
@@ -552,18 +561,20 @@ class _DispatcherState:
 
 
 def _dispatch_to_replicas(loader: PreparedLoader, replicas: _Replicas) -> None:
-    """Make a ``DataLoaderDispatcher``, in which rank 0 reads for all, serve the replicas.
+    """Make a ``DataLoaderDispatcher``, where rank 0 loads all the data, dispatch per replica.
 
-    It broadcasts one batch per process, and each rank takes the rows at its ``process_index``. That
-    index must remain the global rank, because it also determines which rank reads. With batches of
-    8 rows, rank 3 therefore asks for rows 24 to 31. If it belongs to replica 1, it gets 8 to 15.
+    The dispatcher broadcasts one batch per process, and each rank takes the slice at its
+    ``process_index``. That index has to remain the global rank, because it also determines which
+    rank loads the data, so we remap the slice instead. With a batch size of 8, rank 3 requests
+    samples 24 to 31. If it belongs to replica 1, we give it samples 8 to 15.
     """
     if isinstance(loader.state, _DispatcherState):  # A loader may be prepared twice.
         return
     take_rows = loader.slice_fn
 
     def take_rows_of_replica(batch: object, rows: slice, **_: int) -> object:
-        # Rows from 0 are those of rank 0, or else those with which every rank pads the last batch.
+        # Leave slices that start at 0 alone. They're either rank 0's samples or the ones that every
+        # rank uses to pad the last batch.
         if rows.start > 0:
             count = rows.stop - rows.start
             start = replicas.rank * count

@@ -1,8 +1,9 @@
-"""Runs TRL's chunked language-model head on each rank's own tokens.
+"""Runs TRL's chunked language model head on each rank's own tokens.
 
-The head is an ``autograd.Function`` that writes to plain buffers, so no rule of ``ShardedTensor``
-sees it as a whole. Without this module it is exact too, but every rank computes all tokens. A
-version of TRL that has no such head, or another one, is therefore not an error.
+The head is an ``autograd.Function`` that writes to plain buffers, so ``ShardedTensor`` can't
+intercept it as a single operation. It would still give the right result without this module, but
+every rank would compute all of the tokens. That's why we don't raise an error if the installed TRL
+version has a different head or none at all.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ if TYPE_CHECKING:
 
     from ..sharded.dispatch import Function
 
-# For each tensor argument of the head, the dimension that holds the tokens, if there is one.
+# Maps each of the head's tensor arguments to its token dimension, or None if it doesn't have one.
 _TOKEN_DIMS = {
     "hidden": 0,
     "weight": None,
@@ -34,7 +35,7 @@ _TOKEN_DIMS = {
 
 
 def find_trl_head() -> type[torch.autograd.Function] | None:
-    """Return TRL's head, or None if it has not been imported or does not exist."""
+    """Return TRL's head, or None if it hasn't been imported or doesn't exist."""
     kernels = sys.modules.get("trl.kernels")
     return getattr(kernels, "ChunkedLogProbFunction", None)
 
@@ -44,7 +45,7 @@ def intercept_trl_head() -> None:
     head: Any = find_trl_head()
     if head is None:
         return
-    is_wrapped = "apply" in vars(head)  # Until then, it inherits this method.
+    is_wrapped = "apply" in vars(head)  # Before we wrap it, apply is inherited.
     if is_wrapped:
         return
 
@@ -57,11 +58,11 @@ def intercept_trl_head() -> None:
 def _split_by_tokens(
     apply: Function, head: type[torch.autograd.Function], *args: object, **kwargs: object
 ) -> object:
-    """Call the head with this rank's tokens, and gather its results."""
+    """Call the head on this rank's tokens and gather the results."""
     forward = partial(head.forward, None)  # Autograd passes the first argument, ctx.
     arguments = Parameters.of(forward).bind(args, kwargs)
     tensor_names = {name for name, value in arguments.items() if isinstance(value, Tensor)}
-    # Another version of TRL may have tensors of which we do not know how to divide them.
+    # Other TRL versions may take tensors that we don't know how to split.
     has_unknown_tensors = not tensor_names.issubset(_TOKEN_DIMS)
     if kwargs or has_unknown_tensors:
         return apply(head, *args, **kwargs)
@@ -69,5 +70,6 @@ def _split_by_tokens(
     token_dims = [_TOKEN_DIMS.get(name) for name in arguments]
     apply_locally = local_map(apply, in_dims=(None, *token_dims), out_dims=0)
     results = apply_locally(head, *args)
-    # The results are a few numbers per token, which TRL scatters into plain tensors on a GPU.
+    # Gather the results, since TRL scatters them into plain tensors on GPUs. They're only a few
+    # numbers per token.
     return full_tensor(results)
