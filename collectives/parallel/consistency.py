@@ -57,8 +57,8 @@ def is_replicated(
     """Return whether all ranks along ``axes`` have bitwise identical tensors.
 
     Every rank must call this function. Checksums are computed on the host, so each accelerator
-    tensor costs one device-to-host synchronization. If ``operation`` or ``options`` differ across
-    ranks, they raise ``ExchangeMismatch``.
+    tensor costs one device-to-host synchronization. Raises ``ExchangeMismatch`` if ``operation`` or
+    ``options`` differ across ranks.
     """
     local_checksum = checksum(tensors)
     group = group_along(exchange.topology, exchange.rank, axes, operation)

@@ -28,8 +28,8 @@ if TYPE_CHECKING:
 
 M = TypeVar("M", bound=nn.Module)
 
-# When choosing which dimension of a patch grid to shard, accept one whose largest shard is at most
-# this many times larger than with the most evenly divisible dimension.
+# When choosing which dimension of a patch grid to shard, accept any dimension whose largest shard
+# is within this factor of the smallest we could achieve.
 _TOLERATED_IMBALANCE = 1.1
 
 
@@ -71,8 +71,8 @@ def context_parallel(
         method: The attention algorithm for a transformers text model. "ring" passes keys and values
             from rank to rank. "ulysses" gives each rank the full sequence for a subset of the heads
             and runs the model's own attention function. "auto" uses ring attention whenever it can
-            reproduce that function, which requires SDPA without dropout and a padding, document or
-            sliding-window mask.
+            reproduce that function, i.e. when the model uses SDPA, has no attention dropout, and
+            only needs causal, padding, document or sliding-window masking.
         embedding: The submodule that embeds the tokens as ``(batch_size, seq_len, features)``. Its
             output is sharded, and the rest of the model runs on sharded tensors. Attention stays
             sharded if it uses ``scaled_dot_product_attention``.

@@ -222,7 +222,7 @@ class _Substitute:
 
 
 class _CopiedStateHook(_Substitute):
-    """A shallow copy's ``__getstate__``. It raises rather than return the original's state."""
+    """A shallow copy's ``__getstate__``. Raises to avoid returning the original's state."""
 
     def __call__(self, *_args: Any, **_kwargs: Any) -> Any:
         raise ArgumentError(

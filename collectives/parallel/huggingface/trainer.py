@@ -542,7 +542,7 @@ class _WithGlobalRank:
 
 
 def _seed_workers_by_replica(loader: PreparedLoader, replicas: _Replicas) -> None:
-    """Seed workers by replica rather than by rank, so that random augmentations match within it."""
+    """Replace the Trainer's per-rank worker seeds, so a replica's ranks augment identically."""
     seed_worker = loader.worker_init_fn
     if not isinstance(seed_worker, partial):
         return
