@@ -85,9 +85,8 @@ class DDPGuard:
         check_same_tensors(self._shared, exchange)
         # Prefix our store keys with a random ID from rank 0, so that keys from earlier runs are
         # ignored.
-        self._run_id = gather_json(exchange, CallKey("start_training"), secrets.token_hex(8), str)[
-            0
-        ]
+        tokens = gather_json(exchange, CallKey("start_training"), secrets.token_hex(8), str)
+        self._run_id = tokens[0]
 
     def _record(self, name: str, gradients: tuple[Tensor | None]) -> None:
         self._reached.add(name)

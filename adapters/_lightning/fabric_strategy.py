@@ -9,7 +9,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from collectives import RankLocalParameters
 from collectives._rank_local.save_load import read_local_checkpoint, write_checkpoint
-from collectives._rank_local.state import find_local_state
+from collectives._rank_local.state import find_rank_local_state
 from collectives._training.ddp import needs_ddp
 from collectives._utils.overrides import override, restore
 from collectives._utils.torch_internals import ignored_by_ddp
@@ -57,7 +57,7 @@ class RankLocalMixin(RankLocalMixinBase):
 
     def setup_module(self, module: nn.Module) -> Any:
         """Prepare the rank-local state, and wrap the module unless DDP has nothing to average."""
-        local_state = find_local_state(module)
+        local_state = find_rank_local_state(module)
         latest = self._latest
         if local_state is not None:
             if latest is None:  # A LightningModule calls rank_local before it has a Fabric.
@@ -86,7 +86,7 @@ class RankLocalMixin(RankLocalMixinBase):
         self, module: nn.Module, optimizer: Optimizer, *args: Any, **options: Any
     ) -> Any:
         """Clip by the global norm, since any rank's optimizer may have rank-local parameters."""
-        local_state = find_local_state(module) or self._latest_sharded
+        local_state = find_rank_local_state(module) or self._latest_sharded
         if local_state is None:
             return super().clip_gradients_norm(module, optimizer, *args, **options)
         self.precision.unscale_gradients(optimizer)
@@ -128,7 +128,7 @@ class RankLocalMixin(RankLocalMixinBase):
     def _find_local_state_in(self, state: dict[str, Any]) -> RankLocalState | None:
         """Return the first rank-local state found in ``state``, or else the most recent one."""
         for value in state.values():
-            local_state = find_local_state(value)
+            local_state = find_rank_local_state(value)
             if local_state is not None:
                 return local_state
         return self._latest
@@ -174,7 +174,7 @@ def _is_all_local(module: nn.Module) -> bool:
     DDP would reject such a module, so we don't wrap it. Other frozen modules are still passed to
     DDP, since freezing them may have been a mistake.
     """
-    is_marked = find_local_state(module) is not None or bool(ignored_by_ddp(module))
+    is_marked = find_rank_local_state(module) is not None or bool(ignored_by_ddp(module))
     return is_marked and not needs_ddp(module)
 
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from collectives._rank_local.checkpoint_file import write_file
 from collectives._rank_local.gradients import share_overflows
-from collectives._rank_local.state import find_local_state
+from collectives._rank_local.state import find_rank_local_state
 from collectives.errors import ContextError
 
 from .trainer_state import is_plain_ddp
@@ -81,14 +81,14 @@ def check_trainer(trainer: Trainer, local_state: RankLocalState) -> None:
 
 def check_run(trainer: Trainer, module: LightningModule) -> None:
     """Call :func:`check_trainer` at the start of a run if the module uses ``rank_local``."""
-    local_state = find_local_state(module)
+    local_state = find_rank_local_state(module)
     if local_state is not None:
         check_trainer(trainer, local_state)
 
 
 def check_evaluation(trainer: Trainer, module: LightningModule) -> None:
     """Raise if a built-in strategy would evaluate just one shard. Runs after checkpoint loading."""
-    local_state = find_local_state(module)
+    local_state = find_rank_local_state(module)
     if local_state is not None and not isinstance(trainer.strategy, RankLocalMixinBase):
         local_state.prepare()  # Raises an error unless the module has every rank's weights.
         local_state.end_run()

@@ -19,7 +19,7 @@ from .._utils.reporting import rank_error
 from ..errors import CheckpointError
 from .checkpoint_file import agree_on_path, gather_full_checkpoint, select_local_checkpoint
 from .resharding import FULL_MODEL, Resharder
-from .state import find_local_state
+from .state import find_rank_local_state
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -166,7 +166,7 @@ def _find_scope(local_state: RankLocalState, owner: nn.Module) -> Scope:
     prefixes = {inner: f"{name}." for name, inner in local_state.module.named_modules() if name}
     scope: Scope = {}
     for path, inner in owner.named_modules():
-        other = find_local_state(inner)
+        other = find_rank_local_state(inner)
         is_copy = other is not None and other.weights.model_id == local_state.weights.model_id
         if (is_copy or inner in prefixes) and not path.startswith(tuple(scope)):
             scope[f"{path}." if path else ""] = prefixes.get(inner, "")

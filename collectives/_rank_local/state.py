@@ -44,7 +44,7 @@ _HISTORY = "_rank_local_history"  # The attribute that stores an Exchange's _Exc
 _states_by_key: weakref.WeakValueDictionary[str, RankLocalState] = weakref.WeakValueDictionary()
 
 
-def find_local_state(module: object) -> RankLocalState | None:
+def find_rank_local_state(module: object) -> RankLocalState | None:
     """Return a module's rank-local state, or ``None``. Looks inside a DDP wrapper if necessary."""
     if isinstance(module, DistributedDataParallel):
         module = module.module
@@ -114,7 +114,7 @@ class RankLocalState:
     def install(self) -> None:
         """Attach this state to the module, and let the adapter start a run now or later."""
         module = self.module
-        earlier = find_local_state(module)
+        earlier = find_rank_local_state(module)
         if earlier is not None:
             self._take_over_from(earlier)  # Lightning calls setup() once per stage.
         self.exchange._adapter.adopt(self)
@@ -361,7 +361,7 @@ def _before_forward(module: nn.Module, *arguments: object) -> None:
     local_state.check_forward()
     if local_state._grad_hooks is not None:
         local_state._grad_hooks.start_forward()
-        if find_local_state(active_ddp()) is local_state:
+        if find_rank_local_state(active_ddp()) is local_state:
             # In a custom training loop, our hook on the DDP wrapper is installed too late to see
             # the first forward pass.
             local_state._grad_hooks.check_samples(arguments, is_guess=True)
@@ -385,7 +385,7 @@ def _after_forward(module: nn.Module, *_: object) -> None:
 def _before_ddp_forward(ddp: DistributedDataParallel, *arguments: object) -> None:
     if torch.compiler.is_dynamo_compiling() or not torch.is_grad_enabled():
         return
-    local_state = find_local_state(ddp)
+    local_state = find_rank_local_state(ddp)
     if local_state is not None and local_state._grad_hooks is not None:
         local_state._grad_hooks.check_samples(arguments, is_guess=True)
         local_state._grad_hooks.start_step(is_accumulating=not ddp.require_backward_grad_sync)
