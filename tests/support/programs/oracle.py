@@ -28,9 +28,9 @@ from .reference import run_single_process
 
 # All that may be wrong in silence. Each text begins an entry of "Wrong results without an error"
 # in docs/troubleshooting.md.
-SKIPPED = "`torch.autograd.grad` lacks the terms of other ranks"
+SKIPPED = "`torch.autograd.grad` misses other ranks' contributions"
 OTHER_PASS = "A gradient arrives in the wrong backward pass"
-NOT_RECOMPUTED = "A reentrant checkpoint whose inputs are all constants"
+NOT_RECOMPUTED = "A reentrant checkpoint with no inputs that require grad"
 ZEROS = "A gradient is zero instead of `None`"  # See _may_have_zeros.
 SILENT = (SKIPPED, OTHER_PASS, NOT_RECOMPUTED, ZEROS)
 
