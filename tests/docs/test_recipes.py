@@ -1,4 +1,4 @@
-"""Runs the recipes for new operations as CONTRIBUTING.md prints them."""
+"""Runs the recipes in docs/adding_operations.md and the example test in CONTRIBUTING.md."""
 
 from __future__ import annotations
 
@@ -15,18 +15,18 @@ from collectives._operations.collective_call import CollectiveCall
 from collectives._operations.primitives import Leaves, Primitives, WaitFn, specs_of
 from collectives.testing import simulate
 from tests.support import accelerator
-from tests.support.docs import blocks
+from tests.support.docs import ROOT, load_function
 from tests.support.operations import Operation, example, reference, weights
 
 NAMES = ["neighbor_sum", "inclusive_scan", "all_stack", "functional"]
+# The recipes can't run on their own, so they're marked "py". run_page only runs "python" blocks.
+RECIPE = re.compile(r"^```py\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 
 
 def apply_recipes(monkeypatch: pytest.MonkeyPatch) -> dict[str, Operation]:
-    """Add each block to the module that its first line names, and return the new test rows."""
+    """Add each recipe to the module named on its first line, and return the new test rows."""
     rows: dict[str, Operation] = {}
-    for language, code in blocks("CONTRIBUTING.md"):
-        if language != "python":
-            continue
+    for code in RECIPE.findall((ROOT / "docs/adding_operations.md").read_text("utf-8")):
         path = code.splitlines()[0].removeprefix("# ")
         module = importlib.import_module(path.removesuffix(".py").replace("/", "."))
         namespace = dict(vars(module))
@@ -90,7 +90,7 @@ def test_mesh_axis_and_pytree(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def prefix_sum(exchange: Exchange, x: torch.Tensor) -> Any:
-    """A collective whose first rank only sends, written as the table of the recipe advises."""
+    """A collective whose first rank only sends, written as the "Building blocks" table suggests."""
 
     def algorithm(primitives: Primitives, leaves: Leaves) -> WaitFn[Leaves]:
         outgoing = [
@@ -125,3 +125,7 @@ def test_prefix_sum_with_a_frozen_first_rank(
     inputs = [make_input(rank) for rank in range(size)]
     torch.cat(inputs).cumsum(0).square().sum().backward()
     assert simulate(size, program) == [x.grad for x in inputs]
+
+
+def test_example_in_contributing() -> None:
+    load_function("CONTRIBUTING.md", "test_shift_sends_gradients_back")()
