@@ -1,12 +1,12 @@
 """Lint rules that ruff and import-linter cannot express. ``make lint`` runs this script.
 
-1. The core and ``parallel`` use private PyTorch API only in their ``torch_internals.py``.
-2. Tests import neither other test modules nor benchmarks, and benchmarks import no tests,
-   except for the test hosts, the CUDA emulator and the simulated NCCL.
-3. Only ``collectives/_utils/reporting.py`` formats the ``(rank 0 of 2)`` of a message.
-4. Adapters use no private member of the library's objects.
-5. ``parallel`` imports private modules of the core only in ``_core.py`` and ``hf_trainer.py``.
-6. Only their own classes assign to a communicator, its connection and the state of its step.
+1. The core and ``parallel`` may only use private PyTorch APIs in their ``torch_internals.py``.
+2. Tests can't import other test modules or benchmarks. Benchmarks can't import from ``tests``,
+   except for the emulated nodes, the CUDA emulator and the simulated NCCL.
+3. Only ``collectives/_utils/reporting.py`` may add ``(rank 0 of 2)`` to a message.
+4. Adapters can't use private members of the library's objects.
+5. ``parallel`` may only import the core's private modules in ``_core.py`` and ``hf_trainer.py``.
+6. A communicator, its connection and its step state may only be modified by their own methods.
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ TORCH_INTERNALS = Path("collectives/_utils/torch_internals.py")
 PARALLEL_TORCH_INTERNALS = PARALLEL / "torch_internals.py"
 REPORTING = Path("collectives/_utils/reporting.py")
 EMULATORS = [["tests", "support", name] for name in ("hosts", "cuda_emulator", "simulated_nccl")]
-# These files connect parallel to the core, whose private names they may use.
+# These files connect parallel to the core, so they're allowed to use the core's private names.
 BRIDGES = (PARALLEL / "_core.py", PARALLEL / "hf_trainer.py")
-# The rank in an f-string whose replacement fields are written as {}.
+# Matches "(rank 0 of 2)" in an f-string, once its replacement fields are reduced to {}.
 RANK_IN_MESSAGE = re.compile(r"\(rank \{\} of ")
 OWNED_STATE = re.compile(r"communicator(\.connection|\.step)?$|\._connection$")
-# Public standard-library API that starts with an underscore.
+# Standard library names that are public even though they start with an underscore.
 STANDARD_NAMES = frozenset(
     {
         "_asdict",
@@ -40,7 +40,7 @@ STANDARD_NAMES = frozenset(
         "_replace",
     }
 )
-# A line with this comment uses a private attribute of a package other than PyTorch.
+# This comment marks a line that uses a private attribute from a package other than PyTorch.
 OTHER_PACKAGE = re.compile(
     r"# private (Lightning|transformers|accelerate|libc|multiprocessing) API"
 )
@@ -58,7 +58,7 @@ def is_private(name: str) -> bool:
 
 
 def imports(path: Path, tree: ast.Module) -> Iterator[tuple[int, list[str]]]:
-    """Yield the line and the components of the absolute name of everything a module imports."""
+    """Yield each import in a module, as its line number and its absolute name split on dots."""
     for node in ast.walk(tree):
         if isinstance(node, ast.Import | ast.ImportFrom):
             prefix = []
@@ -83,7 +83,7 @@ def defined_names(tree: ast.Module) -> Iterator[str]:
 
 
 def attributes(tree: ast.Module) -> Iterator[tuple[ast.expr, ast.expr, str]]:
-    """Yield the expression, object and name of each attribute that a module uses."""
+    """Yield ``(expression, object, name)`` for each attribute access in a module."""
     for node in ast.walk(tree):
         match node:
             case (
@@ -97,7 +97,7 @@ def attributes(tree: ast.Module) -> Iterator[tuple[ast.expr, ast.expr, str]]:
 
 
 def private_attributes(path: Path, tree: ast.Module) -> Iterator[tuple[ast.expr, ast.expr, str]]:
-    """Yield those of :func:`attributes` that are private, and that no comment excuses."""
+    """Like :func:`attributes`, but only yield private ones that aren't exempted by a comment."""
     lines = path.read_text(encoding="utf-8").splitlines()
     for node, owner, name in attributes(tree):
         if is_private(name) and not OTHER_PACKAGE.search(lines[node.lineno - 1]):
@@ -107,7 +107,7 @@ def private_attributes(path: Path, tree: ast.Module) -> Iterator[tuple[ast.expr,
 def private_uses(library: dict[Path, ast.Module]) -> Iterator[tuple[Path, int, str]]:
     """Yield private torch imports, and private attributes that the library does not define.
 
-    The type of ``x`` in ``x._version`` is unknown here, so attributes are matched by name.
+    We can't tell what type ``x`` is in ``x._version``, so we match attributes by name.
     """
     known = STANDARD_NAMES.union(*map(defined_names, library.values()))
     for path, tree in library.items():
@@ -120,7 +120,7 @@ def private_uses(library: dict[Path, ast.Module]) -> Iterator[tuple[Path, int, s
 
 
 def parallel_violations(path: Path, tree: ast.Module) -> Iterator[str]:
-    """Yield a message for each private module of the core that a module of ``parallel`` imports."""
+    """Yield a message for each import of a private core module from within ``parallel``."""
     for line, parts in imports(path, tree):
         is_core = parts[0] == "collectives" and Path(*parts[:2]) != PARALLEL
         if is_core and any(map(is_private, parts)):
@@ -128,14 +128,17 @@ def parallel_violations(path: Path, tree: ast.Module) -> Iterator[str]:
 
 
 def adapter_violations(path: Path, tree: ast.Module) -> Iterator[str]:
-    """Yield a message for each private member of another object that an adapter uses."""
+    """Yield a message each time an adapter uses another object's private member."""
     for node, owner, name in private_attributes(path, tree):
         if ast.unparse(owner) != "self" and name not in STANDARD_NAMES:
             yield f"{path}:{node.lineno}: {name} is private; wrap it in collectives/_training"
 
 
 def formatted_ranks(tree: ast.Module) -> Iterator[int]:
-    """Yield the line of each f-string that formats a rank. The parser joins adjacent strings."""
+    """Yield the line number of each f-string that formats a rank.
+
+    This also catches messages split across adjacent strings, because the parser merges them.
+    """
     for node in ast.walk(tree):
         if not isinstance(node, ast.JoinedStr):
             continue
@@ -150,7 +153,7 @@ def formatted_ranks(tree: ast.Module) -> Iterator[int]:
 
 
 def foreign_assignments(tree: ast.Module) -> Iterator[ast.Attribute]:
-    """Yield each attribute of a communicator or of its parts that is assigned from outside."""
+    """Yield outside assignments to attributes of a communicator, its connection or its step."""
     for node in ast.walk(tree):
         match node:
             case ast.Attribute(value=owner, ctx=ast.Store()):
@@ -167,7 +170,7 @@ def violations() -> Iterator[str]:
         if path.is_relative_to(PARALLEL) and path not in BRIDGES
     }
     core = {path: tree for path, tree in library.items() if path not in parallel}
-    # Each part knows only the private attributes that it defines itself.
+    # Check the core and parallel separately, so that neither can use the other's private names.
     for part, internals in ((core, TORCH_INTERNALS), (parallel, PARALLEL_TORCH_INTERNALS)):
         for path, line, name in private_uses(part):
             if path != internals:

@@ -1,8 +1,8 @@
-"""A hook of hatchling that turns README.md into the description on PyPI.
+"""A hatchling hook that turns README.md into the project description for PyPI.
 
-The README's links are relative, which suits GitHub and Sphinx, but leads nowhere on PyPI. If
-pyproject.toml has a ``Repository`` URL, they are pointed to the files at the tag of this version.
-Otherwise, links become plain text and images are left out.
+The README uses relative links, which work on GitHub and in Sphinx but would be broken on PyPI. If
+pyproject.toml has a ``Repository`` URL, we point them at the repository, using this version's tag.
+Otherwise, we turn links into plain text and drop the images.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import Any
 
 from hatchling.metadata.plugin.interface import MetadataHookInterface
 
-# Code is matched too, so that `handlers[name](x)` in it is not taken for a link.
+# Also match code, so that something like `handlers[name](x)` isn't mistaken for a link.
 CODE_OR_LINK = re.compile(
     r"""
     (?P<code> ```.*?``` | `[^`]*` )
@@ -24,7 +24,7 @@ CODE_OR_LINK = re.compile(
 
 
 def rewrite_links(markdown: str, repository: str | None, tag: str) -> str:
-    """Return ``markdown`` without relative links. ``repository`` is a URL on GitHub, if known."""
+    """Rewrite the relative links in ``markdown``. ``repository`` is the GitHub URL, if known."""
 
     def rewrite(match: re.Match[str]) -> str:
         if match["code"] or match["target"].startswith(("https://", "http://", "#")):
@@ -42,7 +42,7 @@ def rewrite_links(markdown: str, repository: str | None, tag: str) -> str:
 
 
 class ReadmeHook(MetadataHookInterface):
-    """Provides the dynamic field ``readme`` of pyproject.toml."""
+    """Provides the dynamic ``readme`` field in pyproject.toml."""
 
     def update(self, metadata: dict[str, Any]) -> None:
         """Add the rewritten README to the ``[project]`` table."""

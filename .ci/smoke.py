@@ -1,4 +1,4 @@
-"""Check the contents of the built wheel, and run an exchange from the installed copy."""
+"""Check the built wheel's contents and run an exchange using the installed package."""
 
 from __future__ import annotations
 

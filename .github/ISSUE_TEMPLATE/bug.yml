@@ -4,7 +4,7 @@ labels: [bug]
 body:
   - type: markdown
     attributes:
-      value: docs/troubleshooting.md explains the most common error messages.
+      value: Before filing, check docs/troubleshooting.md, which explains the most common error messages.
   - type: textarea
     id: problem
     attributes:
@@ -17,19 +17,19 @@ body:
   - type: textarea
     id: script
     attributes:
-      label: A script that shows it
+      label: Script to reproduce the problem
       description: >-
-        Add the command that starts it. If you can, use `collectives.testing.simulate`,
-        which runs any number of ranks in one process.
+        Include the command you use to launch it. If you can, use `collectives.testing.simulate`,
+        which runs any number of ranks in a single process.
       render: python
   - type: textarea
     id: doctor
     attributes:
-      label: The doctor's report
+      label: Output of the doctor command
       description: >-
-        Run the doctor in place of your script, so that it checks your GPUs, for example with
+        Launch our diagnostic tool the same way you launch your script, so that it checks your GPUs. For example, run
         `torchrun --standalone --local-addr 127.0.0.1 --nproc-per-node 2 -m collectives doctor`. It takes under a minute.
-        The report contains the names and addresses of your hosts, which you may replace.
+        The output includes your hostnames and IP addresses, so feel free to redact them.
       render: text
     validations:
       required: true
@@ -38,6 +38,6 @@ body:
     attributes:
       label: Other versions
       description: >-
-        The report lists torch and your GPUs. Add the versions of Lightning or transformers if you
-        use them, and for a problem on GPUs the output of `nvidia-smi`.
+        The doctor already reports your PyTorch version and GPUs. If you use Lightning or transformers,
+        add their versions here. For GPU problems, also include the output of `nvidia-smi`.
       render: text

@@ -1,4 +1,4 @@
-# Publishes a tag such as v0.1.0 on PyPI. "Releasing" in CONTRIBUTING.md describes the setup.
+# Publishes to PyPI when a tag such as v0.1.0 is pushed. For the setup, see "Releasing" in docs/maintaining.md.
 name: Release
 on:
   push:
@@ -15,7 +15,7 @@ jobs:
         with:
           python-version: "3.11"
       - run: python -m pip install -c constraints.txt build hatchling twine
-      - name: Check that the tag equals the version
+      - name: Check that the tag matches the version
         run: |
           version=$(python -m hatchling version)
           if [[ $GITHUB_REF_NAME != "v$version" ]]; then
@@ -34,7 +34,7 @@ jobs:
   nightly:
     needs: build
     uses: ./.github/workflows/nightly.yml
-  publish: # Only this job can obtain a token for PyPI, and it runs no code of the repository.
+  publish: # This is the only job that can get a PyPI token, and it doesn't run any code from the repository.
     needs: [build, checks, nightly]
     runs-on: ubuntu-24.04
     timeout-minutes: 10

@@ -1,8 +1,8 @@
 name: Set up a job
-description: Installs Python, restores pip's downloads, and makes room for the CUDA emulator.
+description: Installs Python, restores the pip cache and frees up disk space for the CUDA emulator.
 inputs:
   python:
-    description: The version of Python.
+    description: The Python version to install.
     default: "3.11"
   emulator:
     description: Whether the job installs torch's CUDA libraries, which the emulator needs.
@@ -10,7 +10,8 @@ inputs:
 runs:
   using: composite
   steps:
-    # GitHub promises 14 GB. The gate's environments take 9 GB, and pip holds each download twice.
+    # GitHub only guarantees 14 GB of disk space. The environments for the pre-merge checks take
+    # 9 GB, and pip keeps two copies of each download.
     - name: Free disk space
       if: inputs.emulator == 'true'
       shell: bash
@@ -21,7 +22,8 @@ runs:
       with:
         python-version: ${{ inputs.python }}
         cache: pip
-        # The Makefile pins the CUDA libraries. Only the jobs that need them share their large cache.
+        # The CUDA libraries are pinned in the Makefile. Adding it to the cache key means that only
+        # the jobs that need those libraries restore the much larger cache.
         cache-dependency-path: |
           pyproject.toml
           constraints.txt
