@@ -6,7 +6,7 @@
 3. Only ``collectives/_utils/reporting.py`` may add ``(rank 0 of 2)`` to a message.
 4. Adapters can't use private members of the library's objects.
 5. ``parallel`` may only import the core's private modules in ``_core.py`` and ``hf_trainer.py``.
-6. A communicator, its connection and its step state may only be modified by their own methods.
+6. Attributes of a communicator, its connection and its step can't be assigned from outside.
 """
 
 from __future__ import annotations
