@@ -1,18 +1,18 @@
-"""A tensor whose rows are split across ranks, and the rules that compute with it.
+"""A tensor whose rows are split across ranks, and the rules for operating on it.
 
 Read the modules in this order:
 
 - ``layout`` describes which rank owns which rows.
-- ``tensor`` defines the subclass.
-- ``dispatch`` chooses the rule for each operation on it.
+- ``tensor`` defines the ``ShardedTensor`` subclass.
+- ``dispatch`` chooses the rule for each operation on a sharded tensor.
 - ``transfer`` moves rows from one layout to another.
 - ``halos`` fetches the neighboring rows that a stencil reads.
 - ``local`` converts differentiably between a tensor and this rank's rows.
-- ``rules`` keeps operations sharded.
-- ``local_map`` lets users declare their own rule.
+- ``rules`` implements operations so that their results stay sharded.
+- ``local_map`` lets users run their own functions on shards.
 - ``gather_debug`` reports operations that gather a large tensor.
 - ``generators`` gives each shard its own random numbers.
-- ``saving`` lets autograd save a tensor's source when the tensor is cheap to rebuild.
+- ``saving`` saves memory by rebuilding a tensor in backward instead of storing it.
 """
 
 from . import rules  # noqa: F401 - Importing the package registers the rules.

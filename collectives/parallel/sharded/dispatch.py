@@ -1,15 +1,15 @@
-"""Registers the rules, and chooses one for each operation on a sharded tensor.
+"""Registers the rules and dispatches each operation on a sharded tensor to one of them.
 
-An operation passes through three levels:
+An operation can be handled at three levels, which are tried in order:
 
-1. A *function rule* runs above autograd, which derives its backward.
-2. An *operator rule* runs below autograd, for an ATen operator of the forward or backward pass.
-3. The *fallback* gathers the arguments, so a missing rule never changes a result.
+1. A *function rule* runs above autograd, so autograd derives its backward pass.
+2. An *operator rule* runs below autograd and handles an ATen operator, in forward or backward.
+3. The *fallback* gathers the arguments, so results are correct even if there's no rule.
 
-A rule is called with the function or operator, followed by the arguments of the call. It passes the
-call on by raising ``NoRuleError``, usually through :func:`require`, before it has written anything.
-All ranks must take the same decision, so a condition may depend on shapes, dtypes, options and
-layouts, but not on this rank's values or on its number of rows.
+A rule receives the function or operator, followed by the call's arguments. To *decline* the call
+and let the next rule handle it, a rule raises ``NoRuleError``, usually via :func:`require`. It must
+do so before modifying anything. All ranks must make the same decision, so a condition may depend on
+shapes, dtypes, options and layouts, but not on this rank's values or how many rows it has.
 """
 
 from __future__ import annotations
@@ -33,20 +33,22 @@ Rule = TypeVar("Rule", bound=Function)
 
 
 class OpCategory(Enum):
-    """A set of operations that share a rule without being listed."""
+    """A category of operations that share a rule, so they don't have to be listed individually."""
 
     VIEW = auto()
     INPLACE_VIEW = auto()  # For example, squeeze_.
-    POINTWISE = auto()  # Those that ATen tags as such, except for random ones.
-    ANY = auto()  # Its rule is the fallback.
+    POINTWISE = auto()  # Operators with ATen's pointwise tag, except random ones.
+    ANY = auto()  # Matches everything. The fallback is registered for this category.
 
-    __hash__ = object.__hash__  # That of Enum is a Python function, and every call looks up ANY.
+    # Enum.__hash__ is a slow Python function, and every call looks up ANY.
+    __hash__ = object.__hash__
 
 
 _FUNCTION_RULES: dict[Function | OpCategory, Function] = {}
 _OPERATOR_RULES: dict[Operator | OperatorPacket | OpCategory, list[Function]] = {}
 
-# These Python functions call others that have rules: directly, or by recomputing a checkpoint.
+# These Python functions call other functions that have rules, either directly or when they
+# recompute an activation checkpoint.
 _CALLS_OTHER_FUNCTIONS = (
     Tensor.backward,
     torch.autograd.backward,
@@ -56,16 +58,16 @@ _CALLS_OTHER_FUNCTIONS = (
 
 
 class NoRuleError(Exception):
-    """Raised by a rule that does not apply to its arguments. The message says what it needs."""
+    """Raised when a rule doesn't apply to its arguments. The message states what it requires."""
 
 
 def require(condition: object, need: str) -> None:
-    """Pass the call on to the next rule unless ``condition`` holds.
+    """Decline the call unless ``condition`` is true, so that the next rule handles it.
 
     Args:
         condition: Whether the rule applies.
-        need: Completes the sentence "The rule needs ...", as in "unsharded features". If the call
-            ends in a gather, the user reads this in the ``GatherWarning``.
+        need: Completes the sentence "The rule needs ...", e.g. "unsharded features". If the call
+            ends up gathering a tensor, this text appears in the ``GatherWarning``.
     """
     if not condition:
         raise NoRuleError(need)
@@ -74,8 +76,9 @@ def require(condition: object, need: str) -> None:
 def function_rule(*functions: Function | OpCategory) -> Callable[[Rule], Rule]:
     """Register a rule for functions and methods, such as ``torch.sum`` and ``Tensor.sum``.
 
-    Keywords are normalized: ``input=`` becomes the first positional argument, and ``axis=`` becomes
-    ``dim=``. A call that has ``out=``, or that does not fit the rule's signature, is passed on.
+    Keyword arguments are normalized: ``input=`` becomes the first positional argument, and
+    ``axis=`` becomes ``dim=``. The rule is skipped for calls that use ``out=`` or don't match its
+    signature.
 
     Raises:
         TypeError: An argument is not a function, or already has a rule.
@@ -94,11 +97,11 @@ def function_rule(*functions: Function | OpCategory) -> Callable[[Rule], Rule]:
 
 
 def operator_rule(*operators: Operator | OperatorPacket | OpCategory) -> Callable[[Rule], Rule]:
-    """Register a rule for operators, such as ``aten.flip``, or one overload, as ``aten.max.dim``.
+    """Register a rule for operators (e.g. ``aten.flip``) or overloads (e.g. ``aten.max.dim``).
 
-    A call tries the rules for its overload, then its operator, then its :class:`OpCategory`.
-    Several rules of one operator are tried in the order of their registration, so they belong in
-    one module. Overloads with ``out=`` always take the fallback.
+    We first try the rules for a call's overload, then for its operator, then for its
+    :class:`OpCategory`. If an operator has multiple rules, they're tried in the order they were
+    registered, so keep them in the same module. Overloads with ``out=`` always use the fallback.
 
     Raises:
         TypeError: An argument is not an operator.
@@ -117,7 +120,7 @@ def operator_rule(*operators: Operator | OperatorPacket | OpCategory) -> Callabl
 
 
 def call_function(func: Function, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-    """Run a call that has reached ``__torch_function__``."""
+    """Dispatch a call that ``__torch_function__`` intercepted."""
     if func in _CALLS_OTHER_FUNCTIONS:
         return internals.without_torch_function_check(func)(*args, **kwargs)
     rule = _FUNCTION_RULES.get(func)
@@ -153,7 +156,7 @@ def _call_function_rule(
     try:
         return rule(func, *args, **options)
     except TypeError:
-        # Binding the arguments is slow, so it is done only to explain an error.
+        # Binding arguments is slow, so we only check the signature after a TypeError.
         require(_accepts(rule, (func, *args), options), "another overload of the function")
         raise
 
@@ -167,7 +170,7 @@ def _accepts(rule: Function, args: Sequence[Any], kwargs: Mapping[str, Any]) -> 
 
 
 def call_operator(func: Operator, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-    """Run a call that has reached ``__torch_dispatch__``."""
+    """Dispatch a call that ``__torch_dispatch__`` intercepted."""
     try_rules = partial(_try_rules, func, args, kwargs, is_grad_enabled=torch.is_grad_enabled())
     operation_token = current_operation.set(func)
     try:
@@ -180,7 +183,7 @@ def _try_rules(
     func: Operator, args: Sequence[Any], kwargs: Mapping[str, Any], *, is_grad_enabled: bool
 ) -> Any:
     *rules, fallback = _rules_of_operator(func)
-    rejection = current_rejection.get()  # A function rule may have passed this call on.
+    rejection = current_rejection.get()  # A function rule may already have declined this call.
     for rule in rules:
         try:
             return rule(func, *args, **kwargs)
@@ -189,7 +192,7 @@ def _try_rules(
 
     rejection_token = current_rejection.set(rejection)
     try:
-        # Some kernels, such as that of LSTM, prepare their backward only in grad mode.
+        # Some kernels, such as LSTM's, only save what backward needs if grad mode is on.
         with torch.set_grad_enabled(is_grad_enabled):
             return fallback(func, *args, **kwargs)
     finally:
@@ -198,8 +201,8 @@ def _try_rules(
 
 @lru_cache(maxsize=4096)
 def _rules_of_operator(func: Operator) -> list[Function]:
-    """Return the rules to try in turn. The last one never passes the call on."""
-    # Autograd replaces such an operator by its definition, so it arrives only in inference mode.
+    """Return the rules to try, in order. The last one never declines a call."""
+    # Autograd normally decomposes composite operators, so we only see them in inference mode.
     if internals.is_composite(func):
         return [internals.call_composite]
     rules = []
@@ -213,7 +216,7 @@ def _rules_of_operator(func: Operator) -> list[Function]:
 
 
 def _category_of(func: Operator) -> OpCategory | None:
-    if func.namespace != "aten":  # The tags of other libraries' operators may be wrong.
+    if func.namespace != "aten":  # We can't trust the tags on other libraries' operators.
         return None
     if torch.Tag.inplace_view in func.tags:
         return OpCategory.INPLACE_VIEW

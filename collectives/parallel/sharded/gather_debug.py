@@ -21,15 +21,15 @@ DebugMode = Literal["warn", "error", "ignore"]
 
 
 class RuleRejection(NamedTuple):
-    """A function or operator whose rule rejected a call, and what that rule needs."""
+    """Records which function or operator's rule declined a call, and what the rule requires."""
 
     operation: object
     need: str
 
 
-# The function or operator whose rule is running.
+# The function or operator that is currently being handled by a rule.
 current_operation: ContextVar[object] = ContextVar("current_operation", default="backward")
-# Why the running call fell through to the next level, if a rule rejected it.
+# If a rule declined the current call, the reason why it did.
 current_rejection: ContextVar[RuleRejection | None] = ContextVar("current_rejection", default=None)
 
 
@@ -37,7 +37,7 @@ current_rejection: ContextVar[RuleRejection | None] = ContextVar("current_reject
 class _DebugSettings:
     mode: DebugMode = "warn"
     min_bytes: int = 2**20
-    reported: set[tuple[str, str]] = field(default_factory=set)  # Operations and call sites.
+    reported: set[tuple[str, str]] = field(default_factory=set)  # (operation, call site) pairs.
 
 
 _settings = _DebugSettings()
@@ -46,14 +46,14 @@ _settings = _DebugSettings()
 def set_gather_debug_mode(mode: DebugMode, min_bytes: int = 2**20) -> None:
     """Choose what happens when an operation has to gather a :class:`ShardedTensor`.
 
-    Such an operation is exact, but every rank temporarily holds the full tensor. The setting
-    applies to the whole process and must be the same on all ranks. It does not affect
+    Gathering gives exact results, but every rank temporarily stores the full tensor. This setting
+    applies to the entire process and must be the same on all ranks. It doesn't affect
     :func:`full_tensor`.
 
     Args:
         mode: "warn", the default, emits a ``GatherWarning`` once per operation and line of code.
             "error" raises ``ArgumentError`` before anything is sent. "ignore" does neither.
-        min_bytes: The size of the full tensor, in bytes, from which a gather is reported.
+        min_bytes: Only report a gather if the full tensor has at least this many bytes.
 
     Raises:
         ArgumentError: ``mode`` is unknown.
@@ -86,7 +86,7 @@ def report_gather(local: Tensor, gathered: Layout) -> None:
     """Warn or raise if gathering the sharded dimensions of ``gathered`` moves too much data."""
     if _settings.mode == "ignore" or not gathered.splits:
         return
-    # Sending a single row to all ranks, as in logits[:, -1], is what was asked for.
+    # Don't report a single row, e.g. logits[:, -1]. The user wants all ranks to have that row.
     if any(split.size <= 1 for split in gathered.splits.values()):
         return
     shape = tuple(gathered.global_shape(local.shape))

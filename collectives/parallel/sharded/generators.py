@@ -1,7 +1,8 @@
-"""Gives each shard its own random numbers, while the ranks' generators stay in the same state.
+"""Gives each shard its own random numbers while keeping the ranks' generators in sync.
 
-The ranks that share a tensor must agree on the random numbers of their plain tensors, so their
-default generators are equal. With these, all shards would get the same dropout mask.
+Ranks that share a tensor must generate the same random values for their plain tensors, so their
+default generators are in the same state. If we used those generators directly, every shard would
+get the same dropout mask.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ if TYPE_CHECKING:
 
 
 def sample_local_seed(layout: Layout) -> int:
-    """Sample a seed that is equal on two ranks if and only if they hold the same rows."""
+    """Sample a seed that two ranks have in common if and only if they own the same rows."""
     seed = int(torch.randint(2**31, (), device="cpu"))
     for _, split in sorted(layout.splits.items()):
         seed = seed * len(split.group.ranks) + split.group.position
@@ -31,16 +32,16 @@ def sample_local_seed(layout: Layout) -> int:
 def seed_shard(
     layout: Layout, device: torch.device, *, uses_rng: bool = False
 ) -> Callable[[], None]:
-    """Give each shard its own random numbers on ``device``, until the result is called.
+    """Give each shard its own random numbers on ``device`` until the returned function is called.
 
     Sampling the seed advances the CPU generator. If no random numbers are generated in between, we
     undo that, so the generators end up in the same state as in a single process.
 
     Args:
-        layout: The layout of the tensors that are computed in between.
-        device: The device whose default generator is seeded.
-        uses_rng: Whether to assume that random numbers are generated. Pass it if only some ranks
-            may generate any, because the other ranks' generators would otherwise fall behind.
+        layout: The layout of the tensors computed in the meantime.
+        device: Seed this device's default generator.
+        uses_rng: Whether to assume that random numbers were generated. Set this if only some ranks
+            might generate any. Otherwise, the other ranks' generators would fall behind.
     """
     if device.type == "cuda" and is_capturing():
         return _reject_captured_random_ops(layout, device)
@@ -68,7 +69,7 @@ def seed_shard(
 
 
 def _reject_captured_random_ops(layout: Layout, device: torch.device) -> Callable[[], None]:
-    """Return a function that raises if a CUDA graph has recorded a random operation since now."""
+    """Return a function that raises if a CUDA graph captured a random operation after this call."""
     exchange = layout.exchange
     operation = "attention or local_map on sharded tensors"
     increment_before = captured_generator(exchange, operation, device).increment

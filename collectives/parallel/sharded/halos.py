@@ -1,16 +1,17 @@
-"""Fetches the rows beyond a shard that a stencil reads, differentiably.
+"""Differentiably fetches the rows that a stencil reads from outside this rank's shard.
 
-Unlike ``Exchange.halo_exchange``, this knows the size of every shard. A halo may therefore be wider
-than the neighboring shard, and a rank may need none of its own rows.
+Unlike ``Exchange.halo_exchange``, this module has access to the size of every shard. That means a
+halo can be wider than the neighboring shard, and a rank might not need any of its own rows.
 
-The rows that a rank needs are its *tile*. Take 6 rows on 2 ranks, and a convolution with a kernel
-of 3 and a padding of 1. The first rank needs the rows -1 to 3, which come in three pieces::
+We call the rows that a rank needs its *tile*. For example, take 6 rows on 2 ranks and a convolution
+with kernel size 3 and padding 1. The first rank needs rows -1 to 3, which come in three pieces::
 
     row      -1      0 1 2   3
     source   zeros   own     peer
 
 The forward pass concatenates the pieces. The backward pass copies the gradient of the rank's own
-rows, returns that of row 3 to the peer, and adds what the peer returns to that of row 2.
+rows and sends row 3's gradient back to the peer. It then adds the gradient it receives from the
+peer to row 2's gradient.
 """
 
 from __future__ import annotations
@@ -37,8 +38,8 @@ class Piece(NamedTuple):
 
     Attributes:
         source: Where the rows come from.
-        start: The index of the first row in the tile.
-        rows: The indices of the rows in the shard of their owner.
+        start: The position in the tile where the piece starts.
+        rows: The rows' local indices in their owner's shard.
     """
 
     source: Literal["own", "peer", "zeros"]
@@ -47,15 +48,15 @@ class Piece(NamedTuple):
 
 
 class HaloGeometry(NamedTuple):
-    """How this rank turns its shard into its tile, along one dimension.
+    """Describes how this rank builds its tile from its shard, along one dimension.
 
     Attributes:
-        dim: The negative dimension.
-        size: The number of rows of the full tensor.
-        row_count: The number of rows of the shard.
-        pieces: The pieces of the tile, in their order.
-        sent: The peer and the rows of the shard for each send.
-        received: The peer and the number of rows for each piece that comes from a peer.
+        dim: The dimension, as a negative index.
+        size: The number of rows in the full tensor.
+        row_count: The number of rows in this rank's shard.
+        pieces: The tile's pieces, in order.
+        sent: A ``(peer, local rows)`` pair for each send.
+        received: A ``(peer, number of rows)`` pair for each piece that comes from a peer.
     """
 
     dim: int
@@ -70,13 +71,13 @@ class HaloGeometry(NamedTuple):
 def plan_halo(
     dim: int, split: Split, needed: tuple[range, ...], *, wraps: bool = False
 ) -> HaloGeometry | None:
-    """Return how this rank gets its tile, or ``None`` if the tile of every rank is its shard.
+    """Plan how to build this rank's tile. Return ``None`` if every rank only needs its shard.
 
     Args:
-        dim: The negative dimension.
-        split: Gives each rank at most one run.
+        dim: The dimension, as a negative index.
+        split: The dimension's split. Each rank must have at most one run.
         needed: The global rows that each rank needs. They may span any number of shards.
-        wraps: Whether rows outside of the tensor wrap around, at most once. Otherwise, they are 0.
+        wraps: Whether out-of-bounds rows wrap around (at most once). If not, they're zeros.
     """
     positions = range(len(needed))
     owned = tuple(_only_run(split, position) for position in positions)
@@ -85,8 +86,9 @@ def plan_halo(
     own_position = split.group.position
     shard = owned[own_position]
     tile = needed[own_position]
-    # To wrap around, imagine a copy of the tensor on either side. One peer may send rows from two
-    # of them, and both ends list these in the order of the copies.
+    # To handle wraparound, imagine a copy of the tensor on each side. A peer may send rows from two
+    # of these copies, so the sender and receiver both list the messages in left-to-right order of
+    # the copies.
     shifts = [0]
     if wraps:
         shifts = [-split.size, 0, split.size]
@@ -131,9 +133,10 @@ def _only_run(split: Split, position: int) -> range:
 
 
 def _overlap(owned: range, shift: int, needed: range) -> range:
-    """Return the local indices of the ``owned`` rows that are needed after adding ``shift``.
+    """Return the local indices of the ``owned`` rows that fall in ``needed`` when shifted.
 
-    If a rank owns the rows 5 to 9 of 10, and another one needs -2 to 4, then it sends its last two:
+    For example, if a rank owns rows 5 to 9 out of 10 and a peer needs rows -2 to 4, the rank sends
+    its last two rows:
 
     >>> _overlap(range(5, 10), shift=-10, needed=range(-2, 5))
     range(3, 5)
@@ -145,7 +148,7 @@ def _overlap(owned: range, shift: int, needed: range) -> range:
 
 
 def _filled_with_zeros(pieces: Sequence[Piece], row_count: int) -> tuple[Piece, ...]:
-    """Add the rows at either end of a tile that no rank owns."""
+    """Add zero pieces for any rows at either end of the tile that no rank owns."""
     if not pieces:
         return (Piece("zeros", 0, range(row_count)),)
     first = pieces[0]
@@ -166,34 +169,35 @@ def apply_with_halos(
     exchange: Exchange,
     halos: Sequence[HaloGeometry],
 ) -> Tensor:
-    """Fetch this rank's tile, and apply ``function`` to it.
+    """Fetch this rank's tile and apply ``function`` to it.
 
     Args:
-        function: Maps the tile to the result.
+        function: Computes the result from the tile.
         local: This rank's shard.
         exchange: The Exchange to communicate over.
-        halos: One for each dimension, in the same order on all ranks.
+        halos: One halo per dimension, in the same order on all ranks.
     """
     tile = local
     fetched = []
     is_copied = False
-    # Sending from a tile that has the halos of the earlier dimensions also passes the corners.
+    # Each dimension sends from a tile that already includes the earlier dimensions' halos, which
+    # takes care of the corners.
     for halo in halos:
         received = _fetch(tile, exchange, halo)
         tile = _Extend.apply(tile, exchange, halo, received)  # type: ignore[no-untyped-call]
         fetched.append((halo, received))
-        if len(halo.pieces) > 1:  # A single piece is not concatenated.
+        if len(halo.pieces) > 1:  # A tile with a single piece doesn't need a copy.
             is_copied = True
     if not is_copied:
         return function(tile)
-    # The preceding layer has usually saved the shard. Saving the tile too would add half to the
-    # activations of a block of convolution, normalization and ReLU.
+    # The previous layer has usually saved the shard for backward already. Saving the tile as well
+    # would increase the activation memory of a conv-norm-ReLU block by half.
     rebuild = partial(_rebuild, fetched)
     return call_without_saving(function, tile, source=local, rebuild=rebuild)
 
 
 def _fetch(x: Tensor, exchange: Exchange, halo: HaloGeometry) -> list[Tensor]:
-    """Send the rows that the peers need, and return the pieces that they send."""
+    """Send the peers the rows they need, and return the pieces received from them."""
     dim = halo.dim
     data = x.detach()
     sends = [(peer, data.narrow(dim, rows.start, len(rows))) for peer, rows in halo.sent]
@@ -202,7 +206,7 @@ def _fetch(x: Tensor, exchange: Exchange, halo: HaloGeometry) -> list[Tensor]:
         received = send_and_receive(
             exchange, "halo_exchange", sends, receives, like=x, dim=dim, size=halo.size
         )
-    # cat keeps a memory format only if all of its inputs have it.
+    # torch.cat only preserves a memory format if all of its inputs use it.
     memory_format = memory_format_of(x)
     return [rows.to(memory_format=memory_format) for rows in received]
 
@@ -224,7 +228,7 @@ def _join(x: Tensor, halo: HaloGeometry, received: Sequence[Tensor]) -> Tensor:
 
 
 def _rebuild(fetched: Sequence[tuple[HaloGeometry, Sequence[Tensor]]], x: Tensor) -> Tensor:
-    """Turn a shard into its tile again, from the pieces that the forward pass has received."""
+    """Rebuild a tile from its shard and the pieces that were received during forward."""
     for halo, received in fetched:
         x = _join(x, halo, received)
     return x
@@ -233,7 +237,7 @@ def _rebuild(fetched: Sequence[tuple[HaloGeometry, Sequence[Tensor]]], x: Tensor
 def _fold(
     tile: Tensor, exchange: Exchange, halo: HaloGeometry, memory_format: torch.memory_format
 ) -> Tensor:
-    """Return each row of all ranks' tiles to its owner, and sum them into a new shard."""
+    """Send every row of each rank's tile back to its owner, which sums them into a new shard."""
     dim = halo.dim
     shard = None
     sent = []
@@ -243,7 +247,7 @@ def _fold(
         if source == "peer":
             sent.append(chunk)
         elif source == "own":
-            # Starting from a copy of a piece that spans the shard saves a fill and an addition.
+            # If a piece covers the entire shard, cloning it saves a zero fill and an addition.
             spans_shard = len(rows) == halo.row_count
             if shard is None and spans_shard:
                 shard = chunk.clone(memory_format=memory_format)
@@ -267,12 +271,13 @@ def _fold(
 
 def _zeros(like: Tensor, dim: int, row_count: int, memory_format: torch.memory_format) -> Tensor:
     shape = shape_with_rows(like, dim, row_count)
-    template = like.new_empty(()).expand(shape)  # Only zeros_like takes a memory format.
+    # Unlike new_zeros, zeros_like accepts a memory format.
+    template = like.new_empty(()).expand(shape)
     return torch.zeros_like(template, memory_format=memory_format)
 
 
 class _Extend(torch.autograd.Function):
-    """Turns a shard into a tile, given the pieces that :func:`_fetch` has received for it."""
+    """Builds a tile from a shard and the pieces that :func:`_fetch` received."""
 
     @staticmethod
     def forward(
@@ -282,22 +287,26 @@ class _Extend(torch.autograd.Function):
         ctx.halo = halo
         ctx.memory_format = memory_format_of(x)
         ctx.set_materialize_grads(False)
-        # Saving a tensor makes an activation checkpoint replay the same exchanges on all ranks.
+        # Save a dummy tensor so that activation checkpointing replays the same exchanges on all
+        # ranks.
         ctx.save_for_backward(x.new_empty(0))
         return _join(x, halo, received)
 
     @staticmethod
     @disable_compile
     def backward(ctx: Any, grad: Tensor | None) -> tuple[Tensor | None, None, None, None]:
-        _ = ctx.saved_tensors  # This starts the replay.
-        if grad is None:  # No rank's loss depends on its tile.
+        _ = ctx.saved_tensors  # Triggers recomputation if we're inside an activation checkpoint.
+        if grad is None:  # The loss doesn't depend on the tile on any rank.
             return None, None, None, None
         grad_x = _Fold.apply(grad, ctx.exchange, ctx.halo, ctx.memory_format)  # type: ignore[no-untyped-call]
         return grad_x, None, None, None
 
 
 class _Fold(torch.autograd.Function):
-    """The adjoint of ``_Extend``. Each is the other's backward, which gives all derivatives."""
+    """The adjoint of ``_Extend``.
+
+    Each is the other's backward pass, so derivatives of any order work.
+    """
 
     @staticmethod
     def forward(

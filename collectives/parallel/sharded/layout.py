@@ -1,16 +1,16 @@
 """Describes which rank owns which rows of a tensor.
 
-A *row* is one index of a sharded dimension, and a *run* is a range of rows with the same owner. A
-:class:`Split` lists the runs of one dimension, and a :class:`Layout` has a split for each sharded
-dimension. Every rank knows the whole layout, so nothing here communicates.
+A *row* is one index along a sharded dimension, and a *run* is a range of consecutive rows with the
+same owner. A :class:`Split` lists one dimension's runs, and a :class:`Layout` has a split for each
+sharded dimension. Every rank has the full layout, so nothing in this module communicates.
 
-Take 10 rows on 2 ranks, in zigzag order::
+For example, here are 10 rows on 2 ranks, in zigzag order::
 
     row      0 1 2   3 4 5 6 7   8 9
     owner    0 0 0   1 1 1 1 1   0 0
 
-These are three runs. A rank stores its rows in their global order, so rank 0 holds the rows 0, 1,
-2, 8 and 9, at the local indices 0 to 4.
+This split has three runs. Each rank stores its rows in global order, so rank 0 stores rows 0, 1, 2,
+8 and 9 at local indices 0 to 4.
 
 >>> from collectives.topology._group import group_along
 >>> group = group_along(Ring(2), rank=0, axes=["ring"])
@@ -20,19 +20,20 @@ Split(owners=[0, 1, 0], lengths=[3, 5, 2])
 >>> split.bounds.tolist(), split.counts
 ([0, 3, 8, 10], [5, 5])
 
-Most views and rearrangements move no rows. They only compute another split. The slice ``x[2:9]``
-keeps one row of the first run and one of the last:
+Most views and rearrangements don't move any rows and just compute a new split. For example, the
+slice ``x[2:9]`` keeps one row from the first run and one from the last:
 
 >>> split.sliced(range(2, 9))
 Split(owners=[0, 1, 0], lengths=[1, 5, 1])
 
-If ``x`` has the shape ``(2, 10, 4)``, then ``x.flatten()`` turns each row into 4 elements, and
-repeats the pattern for both samples. Adjacent runs with the same owner become one:
+If ``x`` has shape ``(2, 10, 4)``, then ``x.flatten()`` turns each row into 4 elements and repeats
+the pattern for both samples. Adjacent runs with the same owner are merged:
 
 >>> split.tiled(repeats=2, row_size=4)
 Split(owners=[0, 1, 0, 1, 0], lengths=[12, 20, 20, 20, 8])
 
-Flattening an image creates runs for each of its lines, so runs are kept in arrays.
+Flattening an image creates runs for every line of pixels. Since there can be that many runs, we
+store them in arrays.
 """
 
 from __future__ import annotations
@@ -55,22 +56,23 @@ Integers = NDArray[np.int64]
 
 
 class Split:
-    """Assigns the rows of one dimension to the ranks of a group.
+    """Assigns the rows of one dimension to the ranks in a group.
 
-    Empty runs are dropped and adjacent runs of one owner are joined, so two splits that assign all
-    rows alike are equal.
+    Empty runs are dropped and adjacent runs with the same owner are merged, so two splits compare
+    equal if they assign every row to the same owner.
 
     Args:
-        group: The ranks that share the dimension. An *owner* is a position in this group.
+        group: The ranks that the dimension is sharded across. An *owner* is an index into this
+            group.
         owners: The owner of each run.
-        lengths: The number of rows of each run.
-        origin: The split that this one is a slice of, if any. The backward of the slice uses it.
+        lengths: The number of rows in each run.
+        origin: The split that this one was sliced from, if any. Used by the slice's backward pass.
 
     Attributes:
         bounds: The first row of each run, followed by ``size``.
-        size: The number of rows of all ranks together.
-        counts: The number of rows of each owner.
-        count: The number of rows of this rank.
+        size: The total number of rows across all ranks.
+        counts: The number of rows that each owner has.
+        count: The number of rows that this rank has.
     """
 
     def __init__(
@@ -80,10 +82,10 @@ class Split:
         has_rows = given_lengths > 0
         run_owners = np.asarray(owners, np.int64)[has_rows]
         run_ends = given_lengths.cumsum()[has_rows]
-        # No rank has the position -1, so the last run is always followed by another owner.
+        # -1 is never a valid owner, so appending it makes the last run end with a change of owner.
         owner_changes = np.diff(run_owners, append=-1) != 0
 
-        # Of adjacent runs with the same owner, only the last is kept. It then spans all of them.
+        # Merge adjacent runs with the same owner by keeping only the last run's end.
         joined_ends = run_ends[owner_changes]
         first_start = np.zeros(1, np.int64)
 
@@ -100,14 +102,15 @@ class Split:
 
     @staticmethod
     def consecutive(group: Group, counts: ArrayLike) -> Split:
-        """Give each rank one run, in the order of the ranks."""
+        """Give each rank one run, in rank order."""
         positions = range(len(group.ranks))
         return Split(group, owners=positions, lengths=counts)
 
     @staticmethod
     def even(group: Group, size: int, *, zigzag: bool = False) -> Split:
-        """Divide ``size`` rows evenly, into one run per rank or as ``collectives.nn.zigzag``."""
-        # However the call is spelled, it gets the same object, which makes comparisons free.
+        """Split ``size`` rows evenly, with one run per rank or like ``collectives.nn.zigzag``."""
+        # Normalize the arguments so that equivalent calls get the same cached object, which makes
+        # comparing them free.
         return Split._even(group, size, zigzag=zigzag)
 
     @staticmethod
@@ -115,12 +118,12 @@ class Split:
     def _even(group: Group, size: int, *, zigzag: bool) -> Split:
         rank_count = len(group.ranks)
         if not zigzag:
-            # 10 rows on 3 ranks have the bounds 0, 3, 6 and 10.
+            # For 10 rows on 3 ranks, the bounds are 0, 3, 6 and 10.
             bounds = np.arange(rank_count + 1) * size // rank_count
             counts = np.diff(bounds)
             return Split.consecutive(group, counts)
 
-        # 10 rows on 2 ranks have the owners 0, 1, 1, 0 and the lengths 3, 3, 2, 2.
+        # For 10 rows on 2 ranks, the owners are 0, 1, 1, 0 and the lengths are 3, 3, 2, 2.
         positions = range(rank_count)
         owners = [*positions, *reversed(positions)]
         run_count = len(owners)
@@ -135,7 +138,7 @@ class Split:
         return (
             isinstance(other, Split)
             and self.group == other.group
-            and self.counts == other.counts  # This is cheap, and tells most splits apart.
+            and self.counts == other.counts  # A cheap check that catches most differences.
             and np.array_equal(self.owners, other.owners)
             and np.array_equal(self.bounds, other.bounds)
         )
@@ -160,7 +163,7 @@ class Split:
         return is_local
 
     def ranges(self, position: int) -> list[range]:
-        """Return the runs of one owner."""
+        """Return the runs owned by the rank at ``position`` in the group."""
         runs = np.flatnonzero(self.owners == position)
         ranges = []
         for run in runs:
@@ -170,32 +173,34 @@ class Split:
         return ranges
 
     def count_before(self, row: int) -> int:
-        """Return how many of this rank's rows precede a global row."""
+        """Return how many of this rank's rows come before the global index ``row``."""
         bounds_before = self.bounds.clip(max=row)
         lengths_before = np.diff(bounds_before)
         own_lengths = lengths_before[self.is_local]
         return int(own_lengths.sum())
 
     def sliced(self, rows: range) -> Split:
-        """Return the split of the selected ``rows``, whose step must be positive."""
-        # Each bound becomes the number of selected rows that precede it. For the rows 1, 3 and 5,
-        # the bounds 0, 4, 8 have the distances -1, 3, 7, take 0, 2, 4 steps, and become 0, 2, 3.
+        """Return the split after slicing out ``rows``. The step must be positive."""
+        # Each new bound is the number of selected rows before the old bound. For example, when
+        # selecting rows 1, 3 and 5, the bounds 0, 4, 8 are at distances -1, 3, 7 from the start.
+        # That's 0, 2, 4 steps, which we clip to 0, 2, 3.
         distances = self.bounds - rows.start
-        steps = (distances + rows.step - 1) // rows.step  # This rounds up.
+        steps = (distances + rows.step - 1) // rows.step  # Ceiling division.
         bounds = steps.clip(0, len(rows))
         lengths = np.diff(bounds)
         return Split(self.group, self.owners, lengths, origin=self)
 
     def tiled(self, repeats: int, row_size: int = 1) -> Split:
-        """Return the split after expanding each row to ``row_size`` and repeating the whole."""
+        """Return the split after expanding each row to ``row_size`` rows and tiling the result."""
         owners = np.tile(self.owners, repeats)
         lengths = np.tile(self.lengths * row_size, repeats)
         return Split(self.group, owners, lengths)
 
     def factors(self) -> list[Split]:
-        """Return one split per mesh axis. A rank owns the rows that it owns in all of them.
+        """Factor this split into one split per mesh axis.
 
-        On a 2 x 2 mesh, the owners 0, 1, 2, 3 have the factors 0, 0, 1, 1 and 0, 1, 0, 1.
+        A rank owns a row if it owns that row in every factor. For example, on a 2 x 2 mesh, the
+        owners 0, 1, 2, 3 factor into 0, 0, 1, 1 and 0, 1, 0, 1.
         """
         group = self.group
         if len(group.axes) == 1:
@@ -210,10 +215,10 @@ class Split:
 
 
 def overlay(splits: Sequence[Split]) -> tuple[Integers, list[Integers]]:
-    """Cut equally long splits at the bounds of all of them.
+    """Overlay splits of the same size, cutting the rows wherever any of them has a bound.
 
     Returns:
-        The lengths of the pieces, and for each split the owners of these pieces.
+        The length of each resulting piece, and the pieces' owners under each split.
 
     Example:
         >>> from collectives.topology._group import group_along
@@ -227,7 +232,7 @@ def overlay(splits: Sequence[Split]) -> tuple[Integers, list[Integers]]:
     starts = bounds[:-1]
     owners = []
     for split in splits:
-        # A piece lies in the last run that starts at or before it.
+        # Each piece belongs to the last run that starts at or before it.
         started_runs = np.searchsorted(split.bounds, starts, side="right")
         runs = started_runs - 1
         owners.append(split.owners[runs])
@@ -236,7 +241,7 @@ def overlay(splits: Sequence[Split]) -> tuple[Integers, list[Integers]]:
 
 
 def merge(factors: Sequence[Split]) -> Split:
-    """Invert :meth:`Split.factors`, for a view that merges sharded dimensions into one."""
+    """Invert :meth:`Split.factors`. Used for views that merge multiple sharded dimensions."""
     if len(factors) == 1:
         return factors[0]
     factors = sorted(factors, key=lambda split: split.group.axes)
@@ -248,7 +253,7 @@ def merge(factors: Sequence[Split]) -> Split:
 
 
 def concatenate(splits: Sequence[Split]) -> Split:
-    """Return the split of a concatenation. All splits must have the same group."""
+    """Return the split of the concatenated rows. All splits must have the same group."""
     owners = np.concatenate([split.owners for split in splits])
     lengths = np.concatenate([split.lengths for split in splits])
     return Split(splits[0].group, owners, lengths)
@@ -258,11 +263,13 @@ def concatenate(splits: Sequence[Split]) -> Split:
 class Layout:
     """Maps the sharded dimensions of a tensor to their splits.
 
-    Dimensions are negative, so that a layout also fits the tensors that broadcast against this one.
-    For an image of shape ``(N, C, H, W)`` that is sharded along ``H``, the only key is -2.
+    Dimensions are stored as negative indices, so a layout also applies to tensors that broadcast
+    against this one. For example, if an ``(N, C, H, W)`` image is sharded along ``H``, the only key
+    is -2.
 
-    Each mesh axis belongs to at most one split. Along the other axes, the tensor is replicated, or
-    it belongs to another sample. A layout without splits describes a plain tensor.
+    Each mesh axis is used by at most one split. Along the unused axes, the ranks either have
+    replicas of the tensor or work on different samples. A layout with no splits describes a plain
+    tensor.
     """
 
     exchange: Exchange
@@ -270,7 +277,7 @@ class Layout:
 
     @property
     def axes(self) -> tuple[int, ...]:
-        """The mesh axes along which the ranks hold different rows."""
+        """The mesh axes that the tensor is sharded across."""
         axes: list[int] = []
         for split in self.splits.values():
             axes += split.group.axes
@@ -282,16 +289,16 @@ class Layout:
         return math.prod(len(split.group.ranks) for split in self.splits.values())
 
     def unsharded(self) -> Layout:
-        """Return the layout in which every rank holds the full tensor."""
+        """Return a layout with no splits, so that every rank has the full tensor."""
         return Layout(self.exchange, {})
 
     def only(self, dims: Collection[int]) -> Layout:
-        """Return the layout in which only ``dims`` remain sharded."""
+        """Return a layout that only keeps the splits for ``dims``."""
         splits = {dim: split for dim, split in self.splits.items() if dim in dims}
         return Layout(self.exchange, splits)
 
     def without(self, dims: Collection[int]) -> Layout:
-        """Return the layout in which ``dims`` are no longer sharded."""
+        """Return a layout without the splits for ``dims``."""
         splits = {dim: split for dim, split in self.splits.items() if dim not in dims}
         return Layout(self.exchange, splits)
 
@@ -305,29 +312,31 @@ class Layout:
         return Layout(self.exchange, splits)
 
     def squeezed(self, dims: Collection[int]) -> Layout:
-        """Return the layout after ``dims`` have been removed from the tensor."""
+        """Return the layout after removing ``dims`` from the tensor."""
         splits = {}
         for dim, split in self.splits.items():
             if dim in dims:
                 continue
-            # Dimensions count from the end, so only those that follow this one renumber it.
+            # Dimensions count from the end, so only removing a later one changes this index.
             removed_after = [other for other in dims if other > dim]
             new_dim = dim + len(removed_after)
             splits[new_dim] = split
         return Layout(self.exchange, splits)
 
     def unsqueezed(self, new_dim: int) -> Layout:
-        """Return the layout after inserting an unsharded dimension, which becomes ``new_dim``."""
+        """Return the layout after inserting an unsharded dimension at index ``new_dim``."""
         splits = {}
         for dim, split in self.splits.items():
             if dim > new_dim:
                 splits[dim] = split
-            else:  # It precedes the new dimension, so it is now one place further from the end.
+            else:
+                # This dimension comes before the new one, so it moves one place further from the
+                # end.
                 splits[dim - 1] = split
         return Layout(self.exchange, splits)
 
     def replaced(self, splits: Mapping[int, Split]) -> Layout:
-        """Return the layout with other splits for some dimensions, or itself if it has them."""
+        """Return a layout that uses the given splits, or ``self`` if it already uses them."""
         for dim, split in splits.items():
             if self.splits.get(dim) is not split:
                 new_splits = {**self.splits, **splits}
@@ -335,7 +344,7 @@ class Layout:
         return self
 
     def extended(self, other: Layout) -> Layout:
-        """Add those splits of ``other`` whose dimension and mesh axes are still unused."""
+        """Add each split from ``other`` unless its dimension or a mesh axis is already in use."""
         if other is self or other.exchange is not self.exchange:
             return self
         added = {}
@@ -350,9 +359,9 @@ class Layout:
         return self.replaced(added)
 
     def matching(self, shape: Sequence[int]) -> Layout:
-        """Keep the splits of the dimensions that have the same size in ``shape``.
+        """Keep only the splits whose dimension has the same size in ``shape``.
 
-        If all do, the result is this very object, which rules test with ``is``.
+        Returns ``self`` if they all match. Rules rely on this and check for it with ``is``.
         """
         dims = []
         for dim, split in self.splits.items():
@@ -364,19 +373,19 @@ class Layout:
         return self.only(dims)
 
     def local_shape(self, shape: Sequence[int]) -> list[int]:
-        """Return the shape of this rank's shard of a tensor."""
+        """Return this rank's shard shape, given the full tensor's shape."""
         result = list(shape)
         for dim, split in self.splits.items():
             result[dim] = split.count
         return result
 
     def global_shape(self, shape: Sequence[int]) -> list[int]:
-        """Return the shape of the tensor that a shard belongs to."""
+        """Return the full tensor's shape, given a shard's shape."""
         result = list(shape)
         for dim, split in self.splits.items():
             result[dim] = split.size
         return result
 
     def has_empty_shards(self) -> bool:
-        """Return whether any rank has no rows."""
+        """Return whether at least one rank's shard is empty."""
         return any(0 in split.counts for split in self.splits.values())

@@ -1,16 +1,17 @@
-"""Converts between a tensor and this rank's rows of it, differentiably.
+"""Differentiable conversions between a tensor and this rank's shard of it.
 
-Outside of the rules, every tensor is either sharded or equal on all ranks, and its gradient is that
-of one process. Inside, ranks compute with different plain tensors. A rule crosses this boundary
-with three functions::
+Outside a rule, every tensor is either sharded or identical on all ranks, and has the same gradient
+as in a single process. Inside a rule, each rank works on its own plain tensors. Rules convert
+between the two with three functions::
 
     layout = layout_of(x)
     local = localize(x, layout)                 # This rank's rows.
     weight = replicate(weight, layout)          # All of a tensor that every row uses.
     return assemble(F.linear(local, weight), layout)
 
-:func:`localize` and :func:`assemble` are each other's backward, so the rule needs none of its own.
-Whatever a rank uses in full gets only a part of its gradient there, which the backward sums up.
+:func:`localize` and :func:`assemble` are each other's backward pass, so a rule doesn't have to
+define one. When every rank uses a tensor in full, such as a weight, each computes only a partial
+gradient. The backward pass sums these across ranks.
 """
 
 from __future__ import annotations
@@ -54,8 +55,8 @@ if TYPE_CHECKING:
     from ...topology import Cartesian
 
 T = TypeVar("T")
-# The dimensions from the outermost in memory to the innermost, such as (0, 2, 3, 1) for
-# channels-last. None stands for contiguous.
+# A tensor's dimensions in memory order, from outermost to innermost, e.g. (0, 2, 3, 1) for
+# channels-last. None means contiguous.
 Order = tuple[int, ...] | None
 
 
@@ -63,11 +64,11 @@ Order = tuple[int, ...] | None
 def full_tensor(tree: T) -> T:
     """Replace every :class:`ShardedTensor` in a pytree with a plain copy of the full tensor.
 
-    All ranks that share the tensor must call this function. The result is differentiable, provided
-    that they all compute the same loss from it. See :func:`shard` for an example.
+    All ranks that share the tensor must call this function. The result is differentiable, as long
+    as they all compute the same loss from it. See :func:`shard` for an example.
 
     Args:
-        tree: A tensor, or a pytree such as the output of a model. Other values pass through.
+        tree: A tensor, or a pytree such as a model's output. Other values are returned unchanged.
 
     Source: ``torch.distributed.tensor.DTensor.full_tensor``.
     """
@@ -81,14 +82,14 @@ def _full_tensor(x: ShardedTensor) -> Tensor:
         return with_class_of(result, x)
 
 
-# ---- the tools of a rule -------------------------------------------------------------------------
+# ---- helpers for writing rules -------------------------------------------------------------------
 
 
 def localize(x: Tensor, layout: Layout) -> Tensor:
-    """Return this rank's rows under ``layout`` of any tensor.
+    """Return the rows of ``x`` that this rank owns under ``layout``.
 
-    A plain tensor is sliced, and one with another layout has its rows moved. If ``x`` is broadcast
-    along a sharded dimension, every rank gets its single row.
+    ``x`` can be any tensor. A plain tensor is sliced, and a tensor with a different layout is
+    redistributed. If ``x`` is broadcast along a sharded dimension, every rank gets its only row.
     """
     own_layout = layout.matching(x.shape)
     summed_axes: tuple[int, ...] = ()
@@ -106,12 +107,13 @@ def localize(x: Tensor, layout: Layout) -> Tensor:
 
 
 def replicate(x: T, layout: Layout, *, owns_grad: bool = False) -> T:
-    """Return all of ``x``, such as a weight, for use with this rank's rows under ``layout``.
+    """Return all of ``x`` (e.g. a weight) for use with this rank's rows under ``layout``.
 
     Args:
-        x: A tensor. Any other value, such as an absent bias, passes through.
-        layout: The layout of the rows with which the result is combined.
-        owns_grad: Promises that the gradient of the result is a new tensor that may be overwritten.
+        x: A tensor. Anything else, such as ``None`` for a missing bias, is returned unchanged.
+        layout: The layout of the rows that the result will be combined with.
+        owns_grad: Set this if the result's gradient is guaranteed to be a new tensor that's safe to
+            overwrite.
     """
     if not isinstance(x, Tensor):
         return x
@@ -123,13 +125,13 @@ def replicate(x: T, layout: Layout, *, owns_grad: bool = False) -> T:
 def assemble(
     local: Tensor, layout: Layout, like: Tensor | None = None, *, total: Sequence[int] = ()
 ) -> Tensor:
-    """Return the tensor of which each rank holds ``local``. It is plain if nothing is sharded.
+    """Build a tensor from each rank's ``local`` shard. If nothing is sharded, it's a plain tensor.
 
     Args:
         local: This rank's rows under ``layout``.
         layout: The layout of the result.
-        like: A tensor whose order of dimensions in memory the result follows.
-        total: Mesh axes along which the ranks hold partial sums, which are added up.
+        like: The result uses the same memory order as this tensor.
+        total: The mesh axes to sum over, if ``local`` is a partial sum.
     """
     order = None
     if like is not None and like.dim() == local.dim():
@@ -138,7 +140,7 @@ def assemble(
 
 
 def relayout(x: Tensor, layout: Layout) -> Tensor:
-    """Return ``x`` with another layout, without reporting a gather. The result may alias ``x``."""
+    """Convert ``x`` to ``layout`` without reporting a gather. The result may alias ``x``."""
     if is_split(x) and layout_of(x) == layout:
         return x
     local = _localize(x, layout, summed_axes=())
@@ -157,20 +159,21 @@ def _report_if_gathered(x: Tensor, target: Layout) -> None:
     report_gather(contents.local, gathered)
 
 
-# ---- the two linear maps, and their adjoints -----------------------------------------------------
+# ---- the two linear maps and their adjoints ------------------------------------------------------
 
 
 def _localize(
     x: Tensor, layout: Layout, summed_axes: Sequence[int], *, owns_grad: bool = False
 ) -> Tensor:
-    """Return this rank's rows of ``x``. Their gradient is summed over some mesh axes."""
+    """Return this rank's rows of ``x``. In backward, sum their gradient over ``summed_axes``."""
     if not _is_recorded(x, layout):
         return _read(x, layout)
 
     source = layout_of(x) if is_split(x) else layout.unsharded()
     order = order_of(x)
     is_used_in_full = not layout.splits and not isinstance(x, ShardedTensor)
-    # The closure below captures x only if it is a parameter, so it keeps no activation alive.
+    # Only let the closure below capture x if it's a parameter, so it doesn't keep activations
+    # alive.
     parameter = None
     if is_used_in_full and internals.is_unobserved_parameter(x):
         parameter = x
@@ -179,14 +182,15 @@ def _localize(
         local = _read(x, layout)
         shares_memory = source.splits and source == layout
         if shares_memory:
-            # Autograd refuses in-place operations on this view, which would bypass the graph of x.
+            # Return a view so that autograd rejects in-place operations, which would modify x
+            # without being recorded in its graph.
             return local[...]
         return local.detach()
 
     def backward(grad: Tensor) -> Tensor:
         if parameter is not None and _is_averaged_later(parameter):
-            # DDP will divide by the number of ranks. Multiplying this partial gradient by that
-            # number turns DDP's mean into the sum, which saves an all-reduce for each weight.
+            # DDP will average this partial gradient across ranks, but we need the sum. Multiplying
+            # by the number of ranks gives us that without an extra all-reduce for each weight.
             mesh = cast("Cartesian", layout.exchange.topology)
             rank_count = math.prod(mesh.shape[axis] for axis in summed_axes)
             return grad.mul_(rank_count) if owns_grad else grad * rank_count
@@ -197,13 +201,13 @@ def _localize(
 
 
 def _is_averaged_later(parameter: Tensor) -> bool:
-    """Return whether nobody sees a gradient before DDP or FSDP has averaged it over the ranks."""
-    # The forward pass has looked for hooks too, but one may have been added since.
+    """Return whether DDP or FSDP will average the gradient before anything else can see it."""
+    # We already checked for hooks during forward, but one may have been added since.
     return internals.is_unobserved_parameter(parameter) and is_plain_backward()
 
 
 def _assemble(local: Tensor, layout: Layout, order: Order, summed_axes: Sequence[int]) -> Tensor:
-    """Sum the ranks' tensors over some mesh axes, and make a tensor of the resulting rows."""
+    """Sum ``local`` over ``summed_axes``, and wrap the result as a tensor with ``layout``."""
     if not layout.splits and not summed_axes:
         return local
 
@@ -223,11 +227,11 @@ def _assemble(local: Tensor, layout: Layout, order: Order, summed_axes: Sequence
 
 
 def _check_create_graph(layout: Layout, device: torch.device) -> None:
-    """Raise unless the nodes that a backward pass creates will run in one order on all ranks.
+    """Raise if the autograd nodes created in backward might run in a different order on each rank.
 
-    Autograd runs the node with the highest number first, and each thread numbers its own nodes.
-    Ranks create different numbers of nodes, so they would interleave those of two threads
-    differently, and their exchanges would not match.
+    Autograd runs the node with the highest sequence number first, and each thread numbers its nodes
+    separately. Ranks create different numbers of autograd nodes, so each rank would interleave the
+    nodes from two threads differently, and their exchanges wouldn't match.
     """
     is_in_device_thread = device.type != "cpu" and torch.autograd.is_multithreading_enabled()
     if is_in_device_thread and layout.exchange.size > 1:
@@ -241,7 +245,7 @@ def _check_create_graph(layout: Layout, device: torch.device) -> None:
 
 
 def _is_recorded(x: Tensor, layout: Layout) -> bool:
-    """Return whether autograd records an operation on ``x``."""
+    """Return whether autograd would record an operation on ``x``."""
     if forward_ad_active() or transforms_active():
         raise rank_error(
             layout.exchange,
@@ -255,13 +259,13 @@ def _is_recorded(x: Tensor, layout: Layout) -> bool:
 def linear_map(
     x: Tensor, forward: Callable[[Tensor], Tensor], backward: Callable[[Tensor], Tensor]
 ) -> Tensor:
-    """Return ``forward(x)``, with ``backward`` as its backward, which autograd records in turn."""
+    """Return ``forward(x)`` with a custom ``backward``, which is itself differentiable."""
     result: Tensor = _LinearMap.apply(x, forward, backward)  # type: ignore[no-untyped-call]
     return result
 
 
 class _LinearMap(torch.autograd.Function):
-    """The autograd function of :func:`linear_map`."""
+    """The autograd function behind :func:`linear_map`."""
 
     @staticmethod
     def forward(
@@ -278,7 +282,7 @@ class _LinearMap(torch.autograd.Function):
     @staticmethod
     @disable_compile
     def backward(ctx: Any, grad: Tensor | None) -> tuple[Tensor | None, None, None]:
-        """Apply the function that was passed as ``backward``, unless there is no gradient."""
+        """Apply the custom ``backward`` function, unless the gradient is ``None``."""
         if grad is None:
             return None, None, None
         keep_for_current_stream([grad])
@@ -307,8 +311,8 @@ def gather_base_and_view(x: Tensor) -> tuple[Tensor, Tensor]:
     """Gather a sharded tensor.
 
     Returns:
-        The tensor that the layout of ``x`` describes, and ``x`` as a view of that. They differ only
-        for a deferred view.
+        A ``(base, view)`` pair. ``base`` is the full tensor that ``x``'s layout describes, and
+        ``view`` is ``x`` as a view of it. The two only differ if ``x`` is a deferred view.
     """
     contents = contents_of(x)
     gathered = redistribute(contents.local, contents.layout, contents.layout.unsharded())
@@ -321,7 +325,7 @@ def gather_base_and_view(x: Tensor) -> tuple[Tensor, Tensor]:
 
 
 def wrap(local: Tensor, layout: Layout, order: Order = None) -> Tensor:
-    """Return a new tensor that holds ``local``, or a dense copy of it in the given order."""
+    """Wrap ``local`` in a tensor with ``layout``, copying it if it isn't dense in ``order``."""
     resolved = local.resolve_conj().resolve_neg()
     local = _with_order(resolved, order)
     if not layout.splits:
@@ -346,7 +350,7 @@ def _dense_strides(shape: Sequence[int], order: Order) -> tuple[int, ...]:
 
 
 def order_of(x: Tensor) -> Order:
-    """Return the order of dimensions that torch gives to an elementwise function of ``x``."""
+    """Return the memory order that PyTorch would use for an elementwise function of ``x``."""
     if x.is_contiguous():
         return None
     return _order(x.shape, x.stride())
@@ -355,21 +359,22 @@ def order_of(x: Tensor) -> Order:
 @lru_cache(maxsize=1024)
 def _order(shape: tuple[int, ...], stride: tuple[int, ...]) -> Order:
     geometry = Geometry(shape, stride, offset=0, dtype=torch.float32)
-    # A selective checkpoint would expect these operators again, when the result is cached.
+    # Hide these operators from selective activation checkpointing. It would expect to see them
+    # again during recomputation, but by then the result is cached.
     with disable_dispatch_modes():
         dense = torch.empty_like(geometry.meta())
     if dense.is_contiguous():
         return None
 
     def outermost_first(dim: int) -> tuple[int, bool]:
-        # A dimension of size 1 has the same stride as the one that encloses it.
+        # Break ties: a dimension of size 1 has the same stride as the next outer one.
         return -dense.stride(dim), dense.size(dim) == 1
 
     return tuple(sorted(range(dense.dim()), key=outermost_first))
 
 
 def _with_order(x: Tensor, order: Order) -> Tensor:
-    """Return ``x`` if it is dense in this order, and otherwise such a copy of it."""
+    """Return ``x`` if it's dense in the given order, or else a copy that is."""
     if order is None:
         return x.contiguous()
     if x.permute(order).is_contiguous():

@@ -1,8 +1,8 @@
-"""Runs a function on plain local tensors, given a dimension along which it is independent.
+"""Runs a function on plain local tensors, split along a dimension it treats independently.
 
-The independent dimension is divided into *units*, and the units among the ranks. Take grouped-query
-attention with 8 query heads and 4 key heads, on 2 ranks. There are 4 units, each of 2 query heads
-and 1 key head, and each rank computes 2 of them.
+We divide that dimension into *units* and distribute the units across the ranks. For example, take
+grouped-query attention with 8 query heads and 4 key heads on 2 ranks. There are 4 units, each with
+2 query heads and 1 key head, and each rank computes 2 units.
 """
 
 from __future__ import annotations
@@ -44,37 +44,39 @@ _PASS_AS_ARGUMENT = "pass it as an argument; for a module, use torch.func.functi
 def local_map(
     function: Function, in_dims: InDims, out_dims: OutDims, *, check: bool = False
 ) -> Function:
-    """Return a version of ``function`` that divides its work among the ranks.
+    """Return a version of ``function`` that splits its work across the ranks.
 
-    This declares that ``function`` treats the rows of one dimension, such as tokens or heads,
-    independently. Each rank then calls it with plain tensors that hold some of these rows, so it
-    may be a custom kernel. Inputs that are sharded along another dimension are redistributed by an
-    all-to-all, and the results are moved back. Without a :class:`ShardedTensor` among the
-    positional arguments, ``function`` is simply called.
+    Use this to declare that ``function`` processes the rows of one dimension, such as tokens or
+    heads, independently. Each rank then calls it on plain tensors containing a subset of those
+    rows, so it can even be a custom kernel. Inputs that are sharded along a different dimension are
+    redistributed with an all-to-all, and the results are moved back afterward. If none of the
+    positional arguments is a :class:`ShardedTensor`, ``function`` is called as usual.
 
-    An input may have fewer rows than the others. A single row is broadcast. Otherwise each serves a
-    group of consecutive rows, like the keys in grouped-query attention, and ranks get whole groups.
-    Their number need not be a multiple of the number of ranks. If it is smaller, the inputs are
-    gathered.
+    An input may have fewer rows than the others. If it has a single row, that row is broadcast.
+    Otherwise, each of its rows corresponds to a group of consecutive rows in the larger inputs,
+    like the keys in grouped-query attention, and a group is never split across ranks. The number of
+    groups doesn't have to be a multiple of the number of ranks, but if there are fewer groups than
+    ranks, the inputs are gathered.
 
-    Gradients are those of one process. Every tensor that requires grad must be an argument, and
-    ``function`` must not write to its arguments. Random numbers that it draws are independent
-    between the ranks.
+    The gradients are the same as in a single process. Every tensor that requires grad must be
+    passed as an argument, and ``function`` must not modify its arguments. If it generates random
+    numbers, they're independent across ranks.
 
     Args:
-        function: Returns a tensor, or a pytree of tensors and ``None``.
-        in_dims: The independent dimension of each positional argument, or of all of them. An
-            argument whose entry is ``None``, such as a weight, is passed whole. So are keyword
-            arguments.
-        out_dims: The dimension of each result, or of all, along which the results of the ranks are
-            concatenated. "sum" adds them up instead.
-        check: Whether each call also runs ``function`` on the full tensors, and compares results
-            and gradients. Use it on small inputs, without dropout, to test the declaration.
+        function: The function to run. It must return a tensor, or a pytree of tensors and ``None``.
+        in_dims: The independent dimension, either one per positional argument or one for all of
+            them. Use ``None`` for an argument that every rank needs in full, such as a weight.
+            Keyword arguments are always passed in full.
+        out_dims: The dimension to concatenate the ranks' results along, either one per result or
+            one for all of them. Use "sum" to add the results up instead.
+        check: If true, each call also runs ``function`` on the full tensors and compares the
+            results and gradients. Use this on small inputs, without dropout, to check that you
+            declared the right dimensions.
 
     Raises:
-        ArgumentError: In a call, the dimensions do not fit the arguments or results, ``function``
-            writes to an argument or uses a tensor that requires grad and is not one, or the check
-            fails.
+        ArgumentError: When you call the returned function, if the dimensions don't match the
+            arguments or results, ``function`` modifies an argument, ``function`` uses a tensor that
+            requires grad but isn't an argument, or the check fails.
 
     Example:
         >>> from collectives.parallel import full_tensor, shard
@@ -85,22 +87,23 @@ def local_map(
         >>> simulate(2, program)[0]
         [[1.0, 1.0], [2.0, 2.0], [3.0, 3.0]]
 
-    Source: ``torch.distributed.tensor.experimental.local_map``. The all-to-all is that of Jacobs et
+    Source: ``torch.distributed.tensor.experimental.local_map``. The all-to-all follows Jacobs et
     al. 2023, "DeepSpeed Ulysses".
     """
     return _MappedFunction(function, in_dims, out_dims, check=check)
 
 
 def map_heads(function: Function, in_dims: InDims, out_dims: OutDims) -> Function:
-    """Like :func:`local_map`, for a function of which every result has one row per head.
+    """Like :func:`local_map`, but for functions that return one row per head in every result.
 
-    Grouped inputs can then be repeated without a trace, which lets more ranks share the work.
+    In that case, we can repeat grouped inputs without affecting the results, which lets more ranks
+    share the work.
     """
     return _MappedFunction(function, in_dims, out_dims, repeats_groups=True)
 
 
 class _MappedInput(NamedTuple):
-    """An argument that is divided among the ranks, and its negative independent dimension."""
+    """An argument that's split across ranks, and its independent dimension (a negative index)."""
 
     tensor: Tensor
     dim: int
@@ -111,13 +114,13 @@ class _MappedInput(NamedTuple):
 
 
 class _Units(NamedTuple):
-    """Which rank computes which units."""
+    """The assignment of units to ranks."""
 
     exchange: Exchange
     split: Split
 
     def layout(self, dim: int = -1, rows_per_unit: int = 1) -> Layout:
-        """Return the layout of a tensor that has the units along ``dim``."""
+        """Return the layout of a tensor that's divided into units along ``dim``."""
         split = _split_of_rows(self.split, rows_per_unit)
         return Layout(self.exchange, {dim: split})
 
@@ -129,7 +132,7 @@ def _split_of_rows(units: Split, rows_per_unit: int) -> Split:
 
 @dataclass(frozen=True)
 class _MappedFunction:
-    """The result of :func:`local_map`."""
+    """The callable that :func:`local_map` returns."""
 
     function: Function
     in_dims: InDims
@@ -153,7 +156,7 @@ class _MappedFunction:
             current_operation.reset(token)
 
     def run(self, /, *args: Any, **kwargs: Any) -> Any:
-        """Divide the arguments, call the function, and combine its results."""
+        """Split the arguments across ranks, call the function, and combine the results."""
         split_args = filter(is_split, args)
         largest = max(split_args, key=Tensor.numel)
         layout = layout_of(largest)
@@ -184,7 +187,8 @@ class _MappedFunction:
             problem = "the function writes to an argument"
             raise _invalid_call_error(exchange, problem, "return a new tensor instead")
 
-        # If the largest input was sharded along another dimension, the results return to that.
+        # If the largest input was sharded along a different dimension, we move the results back to
+        # that layout.
         original: Layout | None = layout
         for x, dim in mapped.values():
             if x is largest and dim in layout.splits:
@@ -198,7 +202,7 @@ class _MappedFunction:
         units: _Units,
         original: Layout | None,
     ) -> object:
-        """Check what the function has returned, and combine each tensor in it over the ranks."""
+        """Validate the function's return value, and combine each of its tensors across ranks."""
         exchange = units.exchange
         outputs, spec = pytree.tree_flatten(result)
         out_dims = _broadcast_dims(self.out_dims, outputs, "out_dims", exchange)
@@ -219,7 +223,7 @@ class _MappedFunction:
     def _find_mapped_inputs(
         self, args: Sequence[object], exchange: Exchange
     ) -> dict[int, _MappedInput]:
-        """Return the arguments to divide, by their position."""
+        """Return the arguments to split across ranks, keyed by position."""
         in_dims = _broadcast_dims(self.in_dims, args, "in_dims", exchange)
         mapped = {}
         for index, x in enumerate(args):
@@ -232,19 +236,20 @@ class _MappedFunction:
         has_several_rows = any(x.size > 1 for x in mapped.values())
         if not has_several_rows:
             return mapped
-        # A single row is broadcast against the others, so every rank needs it.
+        # Don't split inputs with a single row. They're broadcast, so every rank needs that row.
         return {index: x for index, x in mapped.items() if x.size != 1}
 
     def _choose_units(self, mapped: Collection[_MappedInput], layout: Layout) -> _Units | None:
-        """Divide the independent dimension, or return None if some rank would get no unit."""
+        """Assign the units to ranks, or return ``None`` if some rank wouldn't get any."""
         sizes = [x.size for x in mapped]
         _check_sizes(sizes, layout.exchange)
-        # All ranks that share the tensor take part, whichever of its dimensions they shard.
+        # Use all the ranks that share the tensor, no matter which dimension they shard.
         any_split, *_ = layout.splits.values()
         group = any_split.group.along(layout.axes)
         rank_count = len(group.ranks)
 
-        # 8 query heads and 2 key heads make 2 units, or up to 8 if the keys may be repeated.
+        # With 8 query heads and 2 key heads, there are 2 units, or up to 8 if we can repeat the
+        # keys.
         max_units = math.gcd(*sizes)
         if self.repeats_groups:
             max_units = max(sizes)
@@ -261,7 +266,7 @@ class _MappedFunction:
 
 
 def _check_sizes(sizes: Sequence[int], exchange: Exchange) -> None:
-    """Raise unless at least one input is mapped, and each size divides the largest one."""
+    """Raise unless there's at least one mapped input and every size divides the largest."""
     largest = max(sizes, default=0)
     remainders = [largest % size for size in sizes if size > 0]
     if not sizes or any(remainders):
@@ -273,7 +278,7 @@ def _check_sizes(sizes: Sequence[int], exchange: Exchange) -> None:
 
 
 def _find_existing_split(mapped: Collection[_MappedInput], group: Group, size: int) -> Split | None:
-    """Return the split of an input that can stay where it is."""
+    """Return an input's current split if we can reuse it, so that the input doesn't move."""
     for x, dim in mapped:
         if not is_split(x):
             continue
@@ -288,9 +293,10 @@ def _find_existing_split(mapped: Collection[_MappedInput], group: Group, size: i
 
 
 def _fewest_balanced_units(sizes: Sequence[int], rank_count: int) -> int:
-    """Return the fewest units that give all ranks equal work, because smaller inputs are repeated.
+    """Return the smallest number of units that gives every rank the same amount of work.
 
-    With 16 query heads and 2 key heads, 4 ranks get 4 units. Each key head is then sent twice.
+    Fewer units are better because the smaller inputs have to be repeated to fill them. For example,
+    with 16 query heads and 2 key heads on 4 ranks, we use 4 units and send each key head twice.
     """
     largest = max(sizes)
     for units in range(rank_count, largest, rank_count):
@@ -317,7 +323,7 @@ def _localize_arguments(
     mapped: Mapping[int, _MappedInput],
     units: _Units,
 ) -> tuple[list[Any], dict[str, Any]]:
-    """Return this rank's units of the mapped arguments, and all of the other ones."""
+    """Return this rank's units of the mapped arguments, and the other arguments in full."""
     rows = {}
     other_args = list(args)
     for index, mapped_input in mapped.items():
@@ -325,7 +331,7 @@ def _localize_arguments(
         other_args[index] = None
 
     others = full_tensor((other_args, kwargs))
-    # Every rank uses the other tensors for its own units, so their gradients are summed.
+    # Every rank applies the unmapped tensors to its own units, so we sum their gradients.
     share = partial(replicate, layout=units.layout())
     local_args, local_kwargs = pytree.tree_map(share, others)
     for index, x in rows.items():
@@ -347,7 +353,7 @@ def _local_rows(mapped: _MappedInput, units: _Units) -> Tensor:
 
 
 def _combine(local: Tensor, out_dim: object, units: _Units, original: Layout | None) -> Tensor:
-    """Combine the results of the ranks, and move them back to an ``original`` layout."""
+    """Combine the ranks' results, and move them back to the ``original`` layout if there is one."""
     if out_dim == "sum":
         layout = units.layout()
         return assemble(local, layout.unsharded(), total=layout.axes)
@@ -371,7 +377,11 @@ def _combine(local: Tensor, out_dim: object, units: _Units, original: Layout | N
 
 
 def _reshard_like_input(result: Tensor, mapped_dim: int, original: Layout) -> Tensor:
-    """Shard a result like the input. Any layout is correct, so it is safe to guess by the size."""
+    """Shard a result the same way as the input.
+
+    We guess the corresponding dimension from its size. That's safe because any layout gives correct
+    results.
+    """
     if len(original.splits) > 1:
         return result
     ((old_dim, split),) = original.splits.items()
@@ -445,10 +455,11 @@ def _versions(tensors: Sequence[Tensor]) -> list[int]:
 def _find_unused_inputs(
     outputs: Sequence[object], inputs_by_node: Mapping[Node, Tensor], exchange: Exchange
 ) -> list[Tensor]:
-    """Walk the graph from the outputs back to the inputs, and return those that it does not reach.
+    """Walk the autograd graph back from the outputs, and return the inputs it never reaches.
 
     Raises:
-        ArgumentError: The walk reaches a leaf. That tensor would get only this rank's gradient.
+        ArgumentError: The walk reached a leaf tensor, which would only get this rank's share of its
+            gradient.
     """
     if not torch.is_grad_enabled():
         return []
@@ -474,13 +485,17 @@ def _find_unused_inputs(
 
 
 def _depend_on(unused: Sequence[Tensor], output: Tensor, *, is_summed: bool) -> Tensor:
-    """Give unused inputs a zero gradient. Other ranks may have used them, and wait for this one."""
-    may_require_grad = output.requires_grad or is_summed  # Another rank's summand may require it.
+    """Make ``output`` depend on the unused inputs, so that they get a zero gradient.
+
+    Other ranks may have used those inputs, in which case they'll wait for this rank in backward.
+    """
+    # If the results are summed, another rank's term may require grad even if ours doesn't.
+    may_require_grad = output.requires_grad or is_summed
     if not unused or not output.is_floating_point() or not may_require_grad:
         return output
     zeros = []
     for x in unused:
-        # An empty sum is zero even if the input is not finite.
+        # Summing an empty slice gives zero even if the input contains inf or NaN.
         no_elements = x.flatten()[:0]
         zeros.append(no_elements.sum().real)
     total = sum(zero.to(output.dtype) for zero in zeros)
@@ -493,7 +508,7 @@ def _depend_on(unused: Sequence[Tensor], output: Tensor, *, is_summed: bool) -> 
 def _compare_with_single_process(
     mapped: _MappedFunction, args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> None:
-    """Raise unless results and gradients are those that the function gives for full tensors."""
+    """Raise unless the results and gradients match running the function on the full tensors."""
     unchecked = replace(mapped, check=False)
     actual = _observe(unchecked, args, kwargs)
     full_args = full_tensor(args)
@@ -513,7 +528,7 @@ def _compare_with_single_process(
 def _observe(
     function: Function, args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> dict[str, Tensor]:
-    """Call a function on copies of its arguments, and return all of its effects by name."""
+    """Call a function on copies of its arguments, and return everything to compare, by name."""
     args, kwargs = pytree.tree_map_only(Tensor, _copy_as_leaf, (args, kwargs))
     inputs = _tensors((args, kwargs))
     result = function(*args, **kwargs)
@@ -523,11 +538,12 @@ def _observe(
     effects = {}
     for index, y in enumerate(outputs):
         effects[f"result {index}"] = y
-    # Custom kernels write to their arguments without changing the version counters.
+    # Compare the inputs too, since custom kernels can modify them without bumping their version
+    # counters.
     for index, x in enumerate(inputs):
         effects[f"tensor {index} after the call"] = full_tensor(x)
 
-    # The sine gives each element a different weight.
+    # Applying sin gives each element a different weight in the gradient.
     recorded = [y for y in outputs if y.requires_grad]
     losses = [y.sin().real.sum() for y in recorded]
     leaves = {index: x for index, x in enumerate(inputs) if x.requires_grad}
@@ -545,7 +561,7 @@ def _copy_as_leaf(x: Tensor) -> Tensor:
 
 
 def _describe_difference(actual: Tensor, expected: Tensor) -> str | None:
-    """Say how two tensors differ by more than rounding errors, if they do."""
+    """Describe how two tensors differ, or return ``None`` if they match up to rounding error."""
     if actual.shape != expected.shape:
         actual_shape = tuple(actual.shape)
         expected_shape = tuple(expected.shape)
@@ -553,7 +569,7 @@ def _describe_difference(actual: Tensor, expected: Tensor) -> str | None:
     tolerance = 0.0
     is_rounded = expected.is_floating_point() or expected.is_complex()
     if is_rounded and expected.numel():
-        # Half of the digits of the largest finite element must be correct.
+        # Require half of the dtype's digits to match, relative to the largest finite element.
         magnitudes = expected.detach().abs()
         largest = magnitudes.nan_to_num(posinf=0).max()
         eps = torch.finfo(expected.dtype).eps

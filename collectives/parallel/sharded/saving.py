@@ -1,6 +1,7 @@
-"""Lets autograd save the source of a tensor that is cheap to rebuild, instead of the tensor.
+"""Saves memory by rebuilding a tensor from its source in backward, if that's cheap to do.
 
-``torch.utils.checkpoint`` can do that too, but costs the host more than the rest of a convolution.
+``torch.utils.checkpoint`` can do this too, but its host overhead is higher than everything else in
+a convolution.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from .. import torch_internals as internals
 from .._core import disable_compile, inside_checkpoint, tensor_version
 from .tensor import Geometry, geometry_of
 
-# Returns a saved tensor in the backward pass.
+# A function that retrieves a saved tensor during backward.
 _Loader = Callable[[], Tensor]
 
 
@@ -26,18 +27,20 @@ def call_without_saving(
     source: Tensor,
     rebuild: Callable[[Tensor], Tensor],
 ) -> Tensor:
-    """Return ``function(x)``. Wherever it would save ``x`` or a view of it, save ``source``.
+    """Return ``function(x)``, saving ``source`` for backward instead of ``x`` or views of ``x``.
 
     Args:
         function: Any differentiable function that does not modify its argument.
-        x: A tensor whose elements do not overlap in memory.
-        source: What to save instead.
+        x: The input. Its elements must not overlap in memory.
+        source: The tensor to save instead of ``x``.
         rebuild: Computes the values of ``x`` from ``source``.
     """
-    # A checkpoint keeps neither tensor, and a selective one would take our hooks for the user's.
+    # Inside an activation checkpoint, neither tensor is saved anyway. Also, selective checkpointing
+    # would mistake our hooks for the user's.
     if not torch.is_grad_enabled() or inside_checkpoint():
         return function(x)
-    # Only the innermost hooks run, so the user's, such as those of offloading, must be called here.
+    # PyTorch only runs the innermost hooks, so we have to call the user's (e.g. for offloading)
+    # ourselves.
     outer_hooks = internals.saved_tensors_hooks()
     in_use = [x, source]
     pack = partial(_pack, in_use, rebuild, outer_hooks)
@@ -45,7 +48,7 @@ def call_without_saving(
         with torch.autograd.graph.saved_tensors_hooks(pack, _unpack):
             return function(x)
     finally:
-        in_use.clear()  # The graph keeps `pack` alive, which must not keep these tensors.
+        in_use.clear()  # The graph keeps `pack` alive, so drop its references to these tensors.
 
 
 def _pack(
@@ -70,16 +73,16 @@ def _unpack(load: _Loader) -> Tensor:
 
 
 def _save(x: Tensor, hooks: internals.SavedTensorsHooks | None) -> _Loader:
-    """Save a tensor as autograd would."""
+    """Save a tensor the same way autograd would."""
     if hooks is not None:
         pack, unpack = hooks
         return partial(unpack, pack(x))
-    # Without detach, a saved result would form a cycle with the node that has saved it.
+    # Detach to avoid a reference cycle between a saved output and the autograd node that saved it.
     return partial(_check_unmodified, x.detach(), tensor_version(x))
 
 
 def _check_unmodified(x: Tensor, version: int) -> Tensor:
-    """Make the check that autograd leaves out for a tensor that a hook has saved."""
+    """Check for in-place modification, since autograd skips that for tensors saved by a hook."""
     if tensor_version(x) != version:
         raise RuntimeError(
             "one of the variables needed for gradient computation has been modified by an inplace"
@@ -93,7 +96,7 @@ def _load_view(
     load_source: _Loader, rebuild: Callable[[Tensor], Tensor], base: Geometry, view: Geometry
 ) -> Tensor:
     x = rebuild(load_source().detach())
-    if x.stride() != base.stride:  # A hook may return the source with other strides.
+    if x.stride() != base.stride:  # A hook may have changed the source's strides.
         x = x.new_empty_strided(base.shape, base.stride).copy_(x)
     offset = x.storage_offset() + view.offset - base.offset
     return x.as_strided(view.shape, view.stride, offset)

@@ -19,15 +19,15 @@ if TYPE_CHECKING:
     from ..torch_internals import Operator
     from .layout import Layout
 
-# A meta tensor of this many elements has room for any view. It takes no memory.
+# A meta tensor of this size is big enough for any view, and doesn't use any memory.
 _META_STORAGE_SIZE = 2**48
 
 
 class Geometry(NamedTuple):
-    """The shape, strides, offset and dtype that a tensor has in a single process.
+    """The shape, strides, offset and dtype that a tensor would have in a single process.
 
-    A shard with fewer than two rows has no meaningful stride, so the strides of the full tensor
-    cannot be derived from it. They are therefore stored, and are the same on all ranks.
+    We can't derive the full tensor's strides from a shard, because a shard with fewer than two rows
+    doesn't have a meaningful stride. So we store them explicitly. They're the same on all ranks.
     """
 
     shape: tuple[int, ...]
@@ -36,7 +36,7 @@ class Geometry(NamedTuple):
     dtype: torch.dtype
 
     def meta(self) -> Tensor:
-        """Return a tensor without data that has this geometry."""
+        """Return a meta tensor with this geometry."""
         storage = torch.empty(_META_STORAGE_SIZE, dtype=self.dtype, device="meta")
         return storage.as_strided(self.shape, self.stride, self.offset)
 
@@ -52,20 +52,20 @@ def geometry_of(x: Tensor) -> Geometry:
 
 
 class Contents(NamedTuple):
-    """What a ``ShardedTensor`` holds on one rank.
+    """The data that a ``ShardedTensor`` stores on one rank.
 
-    Most tensors are *split*: ``layout`` describes them, and ``views`` is empty. The others are
-    *deferred views*, such as a diagonal, in which a rank's elements do not form whole rows. There,
-    ``local`` and ``layout`` describe the base of the view instead.
+    Most sharded tensors are *split* tensors, meaning that ``layout`` describes them and ``views``
+    is empty. The rest are *deferred views*, such as a diagonal, where a rank's elements don't form
+    complete rows. For those, ``local`` and ``layout`` describe the view's base instead.
 
     Attributes:
-        local: This rank's rows. Their dimensions have the same order in memory as the tensor's.
-        layout: The owners of all rows.
-        base: The geometry of the base of a deferred view.
-        views: The functions that lead from that base to the view. Reading the view gathers the
-            base and applies them, and writes are copied back.
-        has_gaps: Whether a slice with a step has left gaps in memory. Their size differs between
-            the ranks, so a reshape could be a view on some ranks, but not on others.
+        local: This rank's rows, with the same memory order as the full tensor.
+        layout: Which rank owns each row.
+        base: For a deferred view, the geometry of its base.
+        views: The functions that turn the base into the view. To read the view, we gather the base
+            and apply them. Writes are copied back.
+        has_gaps: Whether slicing with a step left gaps in memory. The gaps differ in size across
+            ranks, so a reshape could be a view on some ranks but not on others.
     """
 
     local: Tensor
@@ -76,30 +76,33 @@ class Contents(NamedTuple):
 
 
 class ShardedTensor(Tensor):
-    """A tensor that behaves like the full tensor, but of which each rank stores only some rows.
+    """A tensor that behaves like the full tensor, although each rank only stores some of its rows.
 
-    The first one that a process creates wraps two functions of PyTorch, and adds a check to
-    torchmetrics; see :func:`metric_sync_fn`.
+    The first time a process creates one, the library wraps two PyTorch functions and adds a check
+    to torchmetrics (see :func:`metric_sync_fn`).
 
-    Instances come from :func:`shard`, from :func:`from_local`, and from models that are converted
-    by :func:`domain_parallel` or :func:`context_parallel`. Every operation returns the values and
-    gradients of a single process. Operations that are local, stencils or reductions stay sharded.
-    The others gather their inputs, which :func:`set_gather_debug_mode` reports. A result without a
-    sharded dimension, such as a loss, is a plain tensor.
+    You get sharded tensors from :func:`shard`, from :func:`from_local`, and from models converted
+    with :func:`domain_parallel` or :func:`context_parallel`. Every operation gives the same values
+    and gradients as in a single process. Local operations, stencils and reductions keep the tensor
+    sharded. Other operations gather their inputs, and :func:`set_gather_debug_mode` controls how
+    that's reported. A result with no sharded dimension, such as a loss, is a plain tensor.
 
-    All ranks that share the tensor must run the same operations on it, and compute the same loss.
-    A plain tensor that is combined with it must be equal on these ranks. After ``backward()``, the
-    **mean** of a parameter's ``grad`` over the ranks, which DDP computes, is that of one process.
+    All ranks that share the tensor must run the same operations on it and compute the same loss.
+    Any plain tensor you combine it with must be identical on those ranks. After ``backward()``, the
+    **mean** of a parameter's ``grad`` across ranks, which is what DDP computes, equals the
+    single-process gradient.
 
-    Unlike for ``DTensor``, :func:`to_local` and :func:`full_tensor` are functions. They also accept
-    the plain tensors that take the place of sharded ones on a single rank.
+    Unlike with ``DTensor``, :func:`to_local` and :func:`full_tensor` are functions rather than
+    methods. They also accept plain tensors, which is what you get instead of sharded ones when
+    running on a single rank.
 
-    The tensor has no memory of its own, so ``data_ptr`` and DLPack raise an error. So do
+    A sharded tensor doesn't have its own storage, so ``data_ptr`` and DLPack raise an error, as do
     forward-mode AD and ``torch.func``. ``numpy()`` returns a read-only copy. See :func:`shard` for
     an example.
     """
 
-    __slots__ = ("_contents",)  # Other subclasses copy and replace the __dict__ of their instances.
+    # Use a slot, because other tensor subclasses copy and replace their instances' __dict__.
+    __slots__ = ("_contents",)
     _contents: Contents
 
     @staticmethod
@@ -118,9 +121,9 @@ class ShardedTensor(Tensor):
         return x
 
     def __init__(self, *_: object) -> None:
-        pass  # torch.Tensor(x) calls this again, on an alias of x.
+        pass  # torch.Tensor(x) calls __init__ again, on an alias of x.
 
-    # Without disable_compile, Dynamo would compile fragments of the rules, and lose gradients.
+    # Without disable_compile, Dynamo would compile fragments of the rules and lose gradients.
     @classmethod
     @disable_compile
     def __torch_function__(
@@ -135,7 +138,8 @@ class ShardedTensor(Tensor):
             return result
         if func in torch.overrides.get_default_nowrap_functions():
             return result
-        # The other base of a mixed class expects what Tensor does: results of its own type.
+        # For a mixed class, the other base class expects the results to be converted to its own
+        # type, as Tensor.__torch_function__ would do.
         convert_result = vars(Tensor)["__torch_function__"].__func__
         return convert_result(_unmixed_class(cls), lambda: result, ())
 
@@ -153,7 +157,7 @@ class ShardedTensor(Tensor):
         return call_operator(func, args, kwargs or {})
 
     def __repr__(self) -> str:  # type: ignore[override]
-        # Printing must work on one rank, so it cannot show values.
+        # Don't show the values, since printing has to work when only one rank does it.
         sharding = "a view of sharded rows"
         if is_split(self):
             splits = sorted(self._contents.layout.splits.items())
@@ -177,15 +181,16 @@ class ShardedTensor(Tensor):
         return copy
 
     def as_subclass(self, cls: type[Tensor]) -> Any:
-        """Return an alias that is an instance of ``cls`` as well as of ``ShardedTensor``."""
+        """Return an alias that is an instance of both ``cls`` and ``ShardedTensor``."""
         with internals.disable_subclass_functions():
             alias = self[...]
         alias.__class__ = _mixed_class(cls)
         return alias
 
 
-# Libraries such as opt_einsum choose between torch and NumPy by the module of an array's class.
-# The public class keeps its true module, by which pickle and the documentation find it.
+# Libraries such as opt_einsum look at an array's __module__ to choose between PyTorch and NumPy, so
+# instances use a subclass that claims to be from torch. The public class keeps its real module, so
+# that pickle and the docs can find it.
 _INSTANCE_CLASS: type[ShardedTensor] = type(
     "ShardedTensor", (ShardedTensor,), {"__module__": "torch", "__slots__": ()}
 )
@@ -202,7 +207,7 @@ def _mixed_class(cls: type[Tensor]) -> type[ShardedTensor]:
 
 
 def _unmixed_class(cls: type[Tensor]) -> type[Tensor]:
-    """Invert :func:`_mixed_class`: return the class that a tensor would have in one process."""
+    """Invert :func:`_mixed_class`, giving the class a tensor would have in a single process."""
     if cls is _INSTANCE_CLASS:
         return Tensor
     if issubclass(cls, ShardedTensor):
@@ -211,7 +216,7 @@ def _unmixed_class(cls: type[Tensor]) -> type[Tensor]:
 
 
 def with_class_of(x: Tensor, source: Tensor) -> Tensor:
-    """Give ``x`` the subclass and the attributes of ``source``, not counting ``ShardedTensor``."""
+    """Copy ``source``'s tensor subclass (ignoring ``ShardedTensor``) and attributes to ``x``."""
     cls = _unmixed_class(type(source))
     if cls is not Tensor:
         x = x.as_subclass(cls)
@@ -219,16 +224,16 @@ def with_class_of(x: Tensor, source: Tensor) -> Tensor:
     return x
 
 
-# The patches last as long as these objects do.
+# The patches stay in effect for as long as these objects are alive.
 _torch_patches: list[object] = []
 _torch_patches_lock = threading.Lock()
 
 
 def _patch_torch() -> None:
-    """Close the two gaps through which torch would silently mistreat a sharded tensor.
+    """Patch the two places where PyTorch would silently mishandle a sharded tensor.
 
-    This happens when the first sharded tensor is created, so that importing changes nothing.
-    Neither patch affects a call without a sharded tensor.
+    We do this when the first sharded tensor is created, so that importing the library has no side
+    effects. Neither patch affects calls that don't involve a sharded tensor.
     """
     with _torch_patches_lock:
         if not _torch_patches:
@@ -237,12 +242,12 @@ def _patch_torch() -> None:
 
 
 def is_split(x: object) -> bool:
-    """Return whether ``x`` is a sharded tensor that a layout describes. See :class:`Contents`."""
+    """Return whether ``x`` is sharded and isn't a deferred view. See :class:`Contents`."""
     return isinstance(x, ShardedTensor) and not x._contents.views
 
 
 def layout_of(x: object) -> Layout:
-    """Return the layout of a split tensor. For anything else, pass the call on to the next rule."""
+    """Return a split tensor's layout. For anything else, raise ``NoRuleError``."""
     if not isinstance(x, ShardedTensor):
         raise NoRuleError("its main input to be the sharded one")
     if x._contents.views:
@@ -251,11 +256,11 @@ def layout_of(x: object) -> Layout:
 
 
 def contents_of(x: Tensor, *, write: bool = False) -> Contents:
-    """Return the contents of a sharded tensor. Pass ``write`` before modifying its local rows."""
+    """Return a sharded tensor's contents. Pass ``write=True`` if you'll modify its local rows."""
     assert isinstance(x, ShardedTensor)
     contents = x._contents
     if write and not contents.local.is_inference():
-        # Function rules save the local tensor for backward, and autograd must notice the write.
+        # Function rules save the local tensor for backward, so autograd has to see the write.
         torch.autograd.graph.increment_version(contents.local)
     return contents
 
@@ -263,18 +268,19 @@ def contents_of(x: Tensor, *, write: bool = False) -> Contents:
 def unsupported(
     x: Tensor, problem: str, hint: str = "call collectives.parallel.full_tensor on it first"
 ) -> CollectivesError:
-    """Return the error for an operation that cannot be exact on the sharded tensor ``x``."""
+    """Return the error to raise if an operation can't give exact results for sharded ``x``."""
     exchange = contents_of(x).layout.exchange
     return rank_error(exchange, "ShardedTensor", problem, hint)
 
 
 def keep_for_current_stream(values: Sequence[object]) -> None:
-    """Keep the shards among some values allocated until the current stream has finished with them.
+    """Keep any shards in ``values`` allocated until the current stream is done with them.
 
-    Autograd does this for a gradient that another stream has computed, but sees only the wrapper.
+    Autograd does this for gradients computed on another stream, but it only sees the wrapper and
+    not the shard inside.
     """
     for x in values:
-        if isinstance(x, list):  # This is an argument of an operator such as cat.
+        if isinstance(x, list):  # Operators such as cat take a list of tensors.
             keep_for_current_stream(x)
         elif isinstance(x, ShardedTensor) and x._contents.local.is_cuda:
             local = x._contents.local

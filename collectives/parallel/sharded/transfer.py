@@ -1,7 +1,8 @@
 """Moves rows from one layout to another. All functions here take and return plain local tensors.
 
-The exchanges stay off the token chain. All ranks build the same autograd graph around them, which
-already orders the backward pass, so a sharded tensor needs no ``join``.
+These exchanges aren't on the token chain. All ranks build the same autograd graph around them, so
+the backward pass already runs in the same order everywhere. That's why sharded tensors don't need
+``join``.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ if TYPE_CHECKING:
 
     from ... import Exchange
 
-# Up to this many runs are copied by cat. More are copied by index_select, which needs an index.
+# We copy up to this many runs with cat. Beyond that, we build an index and use index_select.
 _MAX_CONCATENATED_RUNS = 16
 
 
@@ -43,7 +44,8 @@ def redistribute(local: Tensor, source: Layout, target: Layout) -> Tensor:
         elif new != old:
             local = _move_rows(exchange, local, dim, old, new)
 
-    # This rank now has all rows of the remaining dimensions, so it only has to drop some.
+    # For the remaining dimensions, this rank has all the rows and just drops the ones it doesn't
+    # own.
     for dim, new in target.splits.items():
         if dim not in destinations.values():
             local = _take_local_rows(local, dim, new)
@@ -51,10 +53,11 @@ def redistribute(local: Tensor, source: Layout, target: Layout) -> Tensor:
 
 
 def destination_dims(source: Layout, target: Layout) -> dict[int, int]:
-    """Map each dimension that :func:`redistribute` does not gather to the one that it becomes.
+    """Map each sharded dimension in ``source`` to the one that replaces it in ``target``.
 
-    That is the dimension of ``target`` which the same ranks share, unless other ranks still share
-    it in ``source``.
+    The replacement is the dimension that ``target`` shards across the same ranks, unless ``source``
+    still shards it across other ranks. Dimensions without a replacement are left out, and
+    :func:`redistribute` gathers them.
     """
     if endpoint_of(source.exchange).communicator is not endpoint_of(target.exchange).communicator:
         return {}
@@ -78,7 +81,7 @@ def sum_over(exchange: Exchange, local: Tensor, axes: Sequence[int]) -> Tensor:
 
 @contextmanager
 def communicating() -> Iterator[None]:
-    """Keep exchanges out of the autograd graph, and add the usual cause to their errors."""
+    """Keep exchanges out of the autograd graph, and add the most likely cause to their errors."""
     try:
         with torch.no_grad():
             yield
@@ -92,14 +95,14 @@ def communicating() -> Iterator[None]:
 
 
 def shape_with_rows(x: Tensor, dim: int, rows: int) -> list[int]:
-    """Return the shape of ``x`` with another number of rows along ``dim``."""
+    """Return the shape of ``x`` with the size of ``dim`` replaced by ``rows``."""
     shape = list(x.shape)
     shape[dim] = rows
     return shape
 
 
 def memory_format_of(local: Tensor) -> torch.memory_format:
-    """Return the memory format that is closest to that of a shard, which need not be dense."""
+    """Return the memory format that best matches a shard. The shard doesn't have to be dense."""
     if local.dim() == 4 and local.stride(1) == 1:
         return torch.channels_last
     if local.dim() == 5 and local.stride(1) == 1:
@@ -111,10 +114,11 @@ def memory_format_of(local: Tensor) -> torch.memory_format:
 
 
 def _gather_rows(exchange: Exchange, local: Tensor, dim: int, split: Split) -> Tensor:
-    """Collect all rows of ``dim``. Starting with the last mesh axis sorts them by owner.
+    """Gather all rows along ``dim``.
 
-    On a 2 x 2 mesh with the counts ``[[1, 2], [3, 4]]``, the first two ranks gather the sizes
-    ``[1, 2]``, and the other two ``[3, 4]``. Along the first axis, all then gather ``[3, 7]``.
+    We start with the last mesh axis so that the rows arrive sorted by owner. For example, on a 2 x
+    2 mesh with counts ``[[1, 2], [3, 4]]``, the first two ranks gather chunks of sizes ``[1, 2]``
+    and the other two gather ``[3, 4]``. Then all ranks gather ``[3, 7]`` along the first axis.
     """
     group = split.group
     counts = np.reshape(split.counts, group.shape)
@@ -123,7 +127,8 @@ def _gather_rows(exchange: Exchange, local: Tensor, dim: int, split: Split) -> T
         for index in reversed(range(len(group.axes))):
             axis = group.axes[index]
             peer_count = group.shape[index]
-            # The peers share our coordinates on the earlier axes, and have gathered the later ones.
+            # The peers have the same coordinates as us on the earlier axes, and have already
+            # gathered along the later ones.
             shared_coordinates = coordinates[:index]
             counts_by_peer = counts[shared_coordinates].reshape(peer_count, -1)
             sizes = counts_by_peer.sum(axis=1).tolist()
@@ -134,7 +139,7 @@ def _gather_rows(exchange: Exchange, local: Tensor, dim: int, split: Split) -> T
 def _all_to_all(
     exchange: Exchange, local: Tensor, dim: int, old: Split, new_dim: int, new: Split
 ) -> Tensor:
-    """Collect all rows of ``dim``, and keep only this rank's rows of ``new_dim``."""
+    """Switch from sharding ``dim`` to sharding ``new_dim``."""
     group = old.group
     order = np.argsort(new.owners, kind="stable")
     starts = new.starts[order]
@@ -144,13 +149,13 @@ def _all_to_all(
     is_old_even = len(set(old.counts)) == 1
     is_new_even = len(set(new.counts)) == 1
     if is_old_even and is_new_even and len(group.axes) == 1:
-        # All blocks have one shape, so this becomes a native collective where there is one.
+        # All chunks have the same shape, so we can use a native collective if one is available.
         (axis,) = group.axes
         with communicating():
             by_sender = exchange.all_to_all(by_receiver, new_dim, dim, axis=axis, shapes="same")
     else:
         blocks = by_receiver.split(new.counts, new_dim)
-        # Each peer sends what this rank keeps of `new_dim`, for the peer's rows of `dim`.
+        # From each peer, we receive its rows along `dim`, limited to our rows along `new_dim`.
         own_block = blocks[group.position]
         shapes = [shape_with_rows(own_block, dim, count) for count in old.counts]
         sends = list(zip(group.ranks, blocks, strict=True))
@@ -166,13 +171,13 @@ def _all_to_all(
 def _move_rows(exchange: Exchange, local: Tensor, dim: int, old: Split, new: Split) -> Tensor:
     """Send only the rows whose owner changes.
 
-    Going from the counts ``[7, 3]`` to ``[5, 5]`` cuts the rows into three pieces::
+    For example, going from counts ``[7, 3]`` to ``[5, 5]`` cuts the rows into three pieces::
 
         lengths      5 2 3
         senders      0 0 1
         receivers    0 1 1
 
-    Rank 0 keeps the first piece and sends the second. Rank 1 puts that before its own piece.
+    Rank 0 keeps the first piece and sends the second to rank 1, which prepends it to its own.
     """
     ranks = old.group.ranks
     own_position = old.group.position
@@ -190,7 +195,7 @@ def _move_rows(exchange: Exchange, local: Tensor, dim: int, old: Split, new: Spl
     sends = [
         (ranks[other], rows_for(other)) for other in outgoing_receivers if other != own_position
     ]
-    expected = {}  # Its keys are positions in the group.
+    expected = {}  # Keyed by the sender's position in the group.
     incoming_senders = senders[is_incoming]
     incoming_lengths = lengths[is_incoming]
     for sender in np.unique(incoming_senders).tolist():
@@ -231,9 +236,9 @@ def _take_local_rows(x: Tensor, dim: int, split: Split) -> Tensor:
 
 
 def _to_global_order(by_owner: Tensor, dim: int, owners: Integers, lengths: Integers) -> Tensor:
-    """Restore the order of runs that have been sorted by their owner.
+    """Put runs that are sorted by owner back into global order.
 
-    With the owners 0, 1, 0 and the lengths 3, 5, 2, the runs start at 0, 5 and 3 in ``by_owner``.
+    With owners 0, 1, 0 and lengths 3, 5, 2, the runs start at 0, 5 and 3 in ``by_owner``.
     """
     order = np.argsort(owners, kind="stable")
     sorted_lengths = lengths[order]
@@ -264,8 +269,9 @@ def _take(x: Tensor, dim: int, starts: Integers, lengths: Integers) -> Tensor:
         chunks = [x.narrow(dim, start, length) for start, length in runs]
         return torch.cat(chunks, dim)
 
-    # All rows of a run move by the same distance. Runs of 2 and 3 rows from 5 and from 0 end up at
-    # 0 and 2, so the distances are 5 and -2, and the rows are [0, 1, 2, 3, 4] + [5, 5, -2, -2, -2].
+    # All rows in a run move by the same distance. For example, a run of 2 rows starting at 5 and a
+    # run of 3 rows starting at 0 end up at 0 and 2. The distances are 5 and -2, so the index is [0,
+    # 1, 2, 3, 4] + [5, 5, -2, -2, -2].
     run_distances = starts - _starts(lengths)
     row_distances = np.repeat(run_distances, lengths)
     rows = np.arange(total) + row_distances

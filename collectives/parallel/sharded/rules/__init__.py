@@ -1,6 +1,6 @@
 """The rules that keep operations sharded. Importing a module registers its rules.
 
-``../dispatch.py`` explains how a rule is called, and ``../local.py`` has the tools to write one.
+See ``../dispatch.py`` for how rules are called, and ``../local.py`` for helpers to write them.
 
 - ``along_dims`` handles operators that work along given dimensions, such as ``sort`` and FFTs.
 - ``attention`` handles ``scaled_dot_product_attention``.
@@ -26,8 +26,8 @@ These modules only contain helpers:
 - ``tiles`` runs an operation on overlapping tiles.
 - ``windows`` does the index arithmetic for convolution, pooling and padding.
 
-All rules of one operator are in one module, so the order of the imports does not matter. In all
-rules, dimensions are negative, as they are in a ``Layout``.
+All the rules for a given operator are in the same module, so import order doesn't matter. Rules
+always refer to dimensions by negative index, like ``Layout`` does.
 """
 
 from . import (  # noqa: F401

@@ -1,4 +1,4 @@
-"""The rules for operators that work along given dimensions, such as ``sort`` and FFTs.
+"""Rules for operators that work along given dimensions, such as ``sort`` and FFTs.
 
 If these dimensions are not sharded, each rank applies the operator to its own rows. Operators that
 can also work along a sharded dimension are registered in ``reductions``.
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 aten = torch.ops.aten
 
-# The dispatcher omits an argument that has its default value. For these, it is dim=-1.
+# The dispatcher omits arguments that have their default value. These operators default to dim=-1.
 _USE_LAST_DIM_BY_DEFAULT = (aten.glu, aten.sort, aten.topk)
 
 
@@ -50,10 +50,10 @@ _USE_LAST_DIM_BY_DEFAULT = (aten.glu, aten.sort, aten.topk)
     aten.index_fill_,
 )
 def along_unsharded_dims(func: Operator, /, *args: Any, **kwargs: Any) -> Any:
-    """Run an operator on this rank's rows, if its ``dim`` argument names no sharded dimension."""
+    """Run an operator on this rank's rows, if ``dim`` only refers to unsharded dimensions."""
     x = _first_split(args)
     layout = layout_of(x)
-    # The dim argument refers to the first operand, which need not be the sharded one.
+    # `dim` is relative to the first operand, which isn't necessarily the sharded one.
     has_same_ndim = x.dim() == args[0].dim()
     require(has_same_ndim, "a sharded operand with as many dimensions as its input")
     dims = _working_dims(func, x, args, kwargs)
@@ -63,7 +63,7 @@ def along_unsharded_dims(func: Operator, /, *args: Any, **kwargs: Any) -> Any:
     def to_operand(argument: object) -> object:
         if not isinstance(argument, Tensor):
             return argument
-        if argument.dim() != x.dim():  # This is a vector of indices, or a scalar.
+        if argument.dim() != x.dim():  # A vector of indices, or a scalar.
             return replicate(argument, layout)
         has_all_rows = fits(layout, argument.shape)
         require(has_all_rows, "operands of equal size in the sharded dimensions")
@@ -94,7 +94,7 @@ def _first_split(args: Sequence[object]) -> Tensor:
 def _working_dims(
     func: Operator, x: Tensor, args: Sequence[object], kwargs: Mapping[str, object]
 ) -> list[int]:
-    """Return the dimensions that the ``dim`` argument of a call names."""
+    """Return the dimensions specified by a call's ``dim`` argument."""
     arguments = internals.named_arguments(func, args, kwargs)
     if func.overloadpacket in _USE_LAST_DIM_BY_DEFAULT:
         arguments.setdefault("dim", -1)
@@ -105,7 +105,7 @@ def _working_dims(
 
 @operator_rule(PrivateAten.fft_r2c, PrivateAten.fft_c2r, PrivateAten.fft_c2c)
 def _fft(func: Operator, x: Tensor, dim: Sequence[int], *options: object) -> Tensor:
-    """Transform this rank's rows. All transforms of ``torch.fft`` call one of these operators."""
+    """Transform this rank's rows. Every ``torch.fft`` transform calls one of these operators."""
     layout = layout_of(x)
     dims = [negative_dim(x, item) for item in dim]
     are_dims_local = layout.splits.keys().isdisjoint(dims)
@@ -115,9 +115,9 @@ def _fft(func: Operator, x: Tensor, dim: Sequence[int], *options: object) -> Ten
 
 @operator_rule(aten.constant_pad_nd)
 def _pad_unsharded_dims(func: Operator, x: Tensor, pad: Sequence[int], value: float = 0) -> Tensor:
-    """Serve ATen's own padding, as in ``rfft(x, n)``, which bypasses the rule of ``F.pad``."""
+    """Handle padding inside ATen, e.g. in ``rfft(x, n)``, which bypasses the ``F.pad`` rule."""
     layout = layout_of(x)
-    # `pad` has two widths for each dimension, starting at the last one.
+    # `pad` has two widths per dimension, starting with the last dimension.
     for index, width in enumerate(pad):
         dim = -1 - index // 2
         if width != 0:
@@ -126,9 +126,10 @@ def _pad_unsharded_dims(func: Operator, x: Tensor, pad: Sequence[int], value: fl
 
 
 def _on_local_rows(func: Operator, x: Tensor, *args: object) -> Tensor:
-    """Apply an operator that changes only unsharded dimensions, and refuses an empty shard."""
+    """Apply an operator that only changes unsharded dimensions but can't handle empty shards."""
     layout = layout_of(x)
-    # An FFT permutes its result in memory, and all ranks must give it the same strides.
+    # FFTs return results with permuted strides. Run on a meta tensor so that all ranks use the same
+    # strides.
     like = func(geometry_of(x).meta(), *args)
     local = localize(x, layout)
     row_counts = [split.count for split in layout.splits.values()]

@@ -1,8 +1,9 @@
 """The rule for ``scaled_dot_product_attention``. The queries always stay sharded.
 
-If possible, the keys and values travel around a ring. The ring cannot serve dropout or a mask that
-differs between the queries. With a bias for each head, as in T5, the ranks then trade their tokens
-for whole heads, as in DeepSpeed-Ulysses. Otherwise, each rank gathers the keys and values.
+Where possible, we pass the keys and values around a ring. Ring attention doesn't support dropout or
+masks that vary by query. In those cases, if the mask is a per-head bias (as in T5), the ranks
+switch from sharding tokens to sharding heads, like DeepSpeed-Ulysses. Otherwise, each rank gathers
+the keys and values.
 """
 
 from __future__ import annotations
@@ -28,16 +29,17 @@ _HEADS = -3
 _TOKENS = -2
 _FEATURES = -1
 
-# The score of a masked key. Its weight underflows to zero, but float32 still resolves it.
+# The score given to masked keys. It's low enough for the softmax weight to underflow to zero, but
+# not so large in magnitude that float32 can't resolve it.
 _MASKED_SCORE = -(2.0**20)
-# The fused kernels need equal head dimensions that are multiples of 8.
+# The fused kernels require the head dimensions to be equal and a multiple of 8.
 _MASK_FEATURE_COUNT = 8
-# With a smaller scale, the features that represent a mask would overflow in fp16.
+# With a smaller scale, the extra features that encode the mask would overflow in fp16.
 _MIN_SCALE_WITH_MASK = 1e-3
 
 
 class _Attention(NamedTuple):
-    """The arguments of a call. ``options`` has the keywords ``scale`` and ``enable_gqa``."""
+    """The arguments of an attention call. ``options`` contains ``scale`` and ``enable_gqa``."""
 
     query: Tensor
     key: Tensor
@@ -49,7 +51,7 @@ class _Attention(NamedTuple):
 
     @property
     def scale(self) -> float:
-        """The factor of the scores."""
+        """The factor that the attention scores are multiplied by."""
         scale: float | None = self.options.get("scale")
         if scale is None:
             return float(self.query.size(_FEATURES) ** -0.5)
@@ -87,22 +89,22 @@ def _attention(
 def _require_matching_shapes(
     query: Tensor, key: Tensor, value: Tensor, batch_layout: Layout
 ) -> None:
-    """Pass the call on if it is invalid, or if it broadcasts in a way that the shards cannot."""
+    """Decline the call if it's invalid or broadcasts in a way that we can't do with shards."""
     require(query.dim() == key.dim(), "queries and keys with the same number of dimensions")
     values_match = key.shape[:_FEATURES] == value.shape[:_FEATURES]
     require(values_match, "one value for each key")
     features_match = key.size(_FEATURES) == query.size(_FEATURES)
     require(features_match, "as many features in keys as in queries")
-    # The keys are divided among the ranks like the samples and heads of the queries.
+    # The keys get sharded by sample and head in the same way as the queries.
     batches_match = fits(batch_layout, key.shape)
     require(batches_match, "keys for each sharded sample or head of the queries")
 
 
-# ---- with all keys on every rank -----------------------------------------------------------------
+# ---- attention with gathered keys ----------------------------------------------------------------
 
 
 def _with_all_keys(func: Function, call: _Attention) -> Tensor:
-    """Let this rank's queries attend to all keys of their samples and heads."""
+    """Compute attention between this rank's queries and all keys for the same samples and heads."""
     layout = layout_of(call.query)
     if _can_split_heads(call):
         group = layout.splits[_TOKENS].group
@@ -118,10 +120,11 @@ def _with_all_keys(func: Function, call: _Attention) -> Tensor:
     is_causal = call.is_causal
     if call.mask is not None:
         mask = _local_mask(call.mask, layout)
-    elif is_causal and token_layout.splits:  # The kernel would count this rank's queries from 0.
+    elif is_causal and token_layout.splits:
+        # With is_causal, the kernel would assume that this rank's queries start at position 0.
         mask = _causal_mask(call, token_layout)
         is_causal = False
-    # The ranks that share the tokens use the same keys and values, so their gradients are summed.
+    # Ranks with different tokens use the same keys and values, so we sum their gradients.
     key = localize(call.key, batch_layout)
     key = replicate(key, token_layout)
     value = localize(call.value, batch_layout)
@@ -138,15 +141,15 @@ def _with_all_keys(func: Function, call: _Attention) -> Tensor:
 
 
 def _can_split_heads(call: _Attention) -> bool:
-    """Return whether sharding the heads in place of the tokens divides every input evenly."""
-    # Any other mask would be needed whole by each rank, and it is larger than the keys.
+    """Return whether we can shard by head instead of by token, with every input split evenly."""
+    # Every rank would need any other kind of mask in full, and the mask is larger than the keys.
     if call.mask is None or not _is_plain_bias_per_head(call.mask):
         return False
     splits = layout_of(call.query).splits
     shards_tokens_but_not_heads = _TOKENS in splits and _HEADS not in splits
     if not shards_tokens_but_not_heads or not is_split(call.key):
         return False
-    if call.query.dim() < call.mask.dim():  # torch will reject the call.
+    if call.query.dim() < call.mask.dim():  # PyTorch will reject this call.
         return False
     head_count = call.query.size(_HEADS)
     if call.key.size(_HEADS) != head_count:
@@ -156,7 +159,7 @@ def _can_split_heads(call: _Attention) -> bool:
 
 
 def _is_plain_bias_per_head(mask: Tensor) -> bool:
-    """Return whether a mask is not sharded, and stores separate values for each head."""
+    """Return whether a mask is a plain tensor that stores separate values for each head."""
     if isinstance(mask, ShardedTensor) or mask.dim() < 3:
         return False
     has_several_heads = mask.size(_HEADS) > 1
@@ -170,8 +173,8 @@ def _local_mask(mask: Tensor, layout: Layout) -> Tensor:
     is_partial = local.numel() < mask.numel()
     is_expanded = 0 in local.stride()
     if is_partial and not is_expanded and _is_plain_bias_per_head(mask):
-        # Each layer computes such a bias anew. The fused kernels save their mask for backward,
-        # and a view would keep the whole bias alive.
+        # Every layer computes its own copy of this bias, and the fused kernels save their mask for
+        # backward. Clone the slice, since a view would keep the full bias alive.
         return local.clone()
     return local
 
@@ -186,11 +189,11 @@ def _causal_mask(call: _Attention, token_layout: Layout) -> Tensor:
     return own_positions >= key_positions
 
 
-# ---- on a ring -----------------------------------------------------------------------------------
+# ---- ring attention ------------------------------------------------------------------------------
 
 
 def _ring_supports(call: _Attention) -> bool:
-    """Return whether ring attention supports the shapes, the mask and the options of a call."""
+    """Return whether ring attention supports a call's shapes, mask and options."""
     query = call.query
     key = call.key
     if not is_sharded_along(query, _TOKENS) or not is_split(key):
@@ -198,7 +201,7 @@ def _ring_supports(call: _Attention) -> bool:
     if call.dropout_p:
         return False
 
-    # The ring can share keys between heads, but cannot broadcast them in other ways.
+    # Ring attention can share keys across heads, but doesn't support any other broadcasting.
     batch_end = _TOKENS
     if call.options.get("enable_gqa"):
         has_full_groups = query.size(_HEADS) % key.size(_HEADS) == 0
@@ -214,7 +217,7 @@ def _ring_supports(call: _Attention) -> bool:
 
 
 def _masks_only_keys(mask: Tensor, key: Tensor) -> bool:
-    """Return whether a mask is boolean and equal for all queries, without reading it."""
+    """Return whether a mask is boolean and the same for all queries, without reading its values."""
     if mask.dtype != torch.bool:
         return False
     if not 2 <= mask.dim() <= key.dim():
@@ -232,11 +235,12 @@ def _masks_only_keys(mask: Tensor, key: Tensor) -> bool:
 
 
 def _on_ring(call: _Attention) -> Tensor:
-    """Let this rank's queries attend to the keys of one rank after another."""
+    """Compute attention between this rank's queries and each rank's keys in turn."""
     layout = layout_of(call.query)
     key_split, is_zigzag = _split_of_keys(call)
     key_layout = layout.replaced({_TOKENS: key_split})
-    if call.is_causal:  # The ring assumes that a rank's queries and keys are the same tokens.
+    # Causal ring attention assumes that a rank's queries and keys cover the same tokens.
+    if call.is_causal:
         layout = key_layout
     query = localize(call.query, layout)
     key = localize(call.key, key_layout)
@@ -245,9 +249,10 @@ def _on_ring(call: _Attention) -> Tensor:
     has_keys = None
     if call.mask is not None:
         first_row = call.mask[..., :1, :]
-        is_visible = first_row.mT  # Like the keys, this has one row per token.
+        is_visible = first_row.mT  # One row per token, like the keys.
         has_keys = is_visible.any(_TOKENS, keepdim=True)
-        # Samples without any key attend to all of them, and their output is zeroed afterward.
+        # If all of a sample's keys are masked, let it attend to all of them and zero its output
+        # afterward.
         is_masked = localize(has_keys & ~is_visible, key_layout)
         query, key, value = _with_mask_features(query, key, value, is_masked, call.scale)
 
@@ -258,19 +263,19 @@ def _on_ring(call: _Attention) -> Tensor:
     y = y.view(*leading_shape, y.size(_FEATURES))
     if has_keys is not None:
         feature_count = call.value.size(_FEATURES)
-        y = y[..., :feature_count]  # This drops the features that represent the mask.
+        y = y[..., :feature_count]  # Drop the extra features that encode the mask.
         batch_layout = layout.without([_TOKENS])
         y = y * localize(has_keys, batch_layout)
     return assemble(y, layout, like=call.query)
 
 
 def _split_of_keys(call: _Attention) -> tuple[Split, bool]:
-    """Return the split in which the keys enter the ring, and whether it is the zigzag."""
+    """Return the split to use for the keys in ring attention, and whether it's in zigzag order."""
     query_split = layout_of(call.query).splits[_TOKENS]
     group = query_split.group
     size = call.key.size(_TOKENS)
     if call.is_causal:
-        # Only a causal mask depends on the order of the tokens. The ring supports two orders:
+        # Token order only matters with a causal mask. Ring attention supports two orders:
         # consecutive and zigzag.
         is_zigzag = query_split != Split.even(group, size)
         return Split.even(group, size, zigzag=is_zigzag), is_zigzag
@@ -288,11 +293,11 @@ def _with_one_batch_dim(x: Tensor) -> Tensor:
 def _with_mask_features(
     query: Tensor, key: Tensor, value: Tensor, is_masked: Tensor, scale: float
 ) -> tuple[Tensor, Tensor, Tensor]:
-    """Append features whose product masks keys, because the fused kernels take no mask.
+    """Encode a key mask as extra features, because the fused kernels don't accept a mask.
 
-    The new features are ``f`` in every query, ``-f`` in a masked key, and 0 in any other key. With
-    8 of them, the score of a masked key changes by ``-8 * f * f * scale``. Skipping the keys
-    instead would require reading the mask on the host.
+    The new features are ``f`` for every query, ``-f`` for masked keys and 0 for all other keys.
+    There are 8 of them, so a masked key's score changes by ``-8 * f * f * scale``. We don't skip
+    masked keys instead, because that would require reading the mask on the host.
     """
     feature = (-_MASKED_SCORE / scale / _MASK_FEATURE_COUNT) ** 0.5
     key_feature = (is_masked * -feature).to(key.dtype)

@@ -1,10 +1,11 @@
-"""The five steps of batch norm over several ranks, as ``nn.SyncBatchNorm`` takes them.
+"""The five steps of cross-rank batch norm, following ``nn.SyncBatchNorm``.
 
-Each rank's shard has the shape ``(N, C, ...)``. All statistics, sums and parameters have the shape
-``(C,)`` and at least float32 precision. ``invstd`` stands for ``1 / sqrt(variance + eps)``.
+Each rank's shard has shape ``(N, C, ...)``. All statistics, sums and parameters have shape ``(C,)``
+and at least float32 precision. ``invstd`` is ``1 / sqrt(variance + eps)``.
 
-torch has kernels for these steps only on CUDA, so they check themselves at their first use. Their
-replacement takes the same steps. Ranks therefore communicate alike, whichever each one has chosen.
+PyTorch only has kernels for these steps on CUDA, so we run a self-check the first time they're
+used. If it fails, we fall back to ordinary operators. Both implementations follow the same steps,
+so the ranks' communication matches no matter which one each rank uses.
 """
 
 from __future__ import annotations
@@ -18,19 +19,19 @@ from torch import Tensor
 
 from ..._core import passes_self_check
 
-# The kernels count the elements of a channel, on all ranks together, in an int32.
+# The kernels use an int32 for the number of elements per channel, summed across all ranks.
 MAX_COUNT = 2**30
 
 
 class ChannelStatistics(NamedTuple):
-    """The statistics of each channel."""
+    """Per-channel statistics."""
 
     mean: Tensor
     invstd: Tensor
 
 
 class RunningStatistics(NamedTuple):
-    """The buffers of batch norm, and the weight of a new value in them."""
+    """Batch norm's running statistics, and the momentum used to update them."""
 
     mean: Tensor | None
     var: Tensor | None
@@ -44,12 +45,12 @@ def per_channel(values: Tensor, x: Tensor) -> Tensor:
 
 
 def non_channel_dims(x: Tensor) -> list[int]:
-    """Return the dimensions of ``x`` that the statistics of a channel reduce."""
+    """Return the dimensions of ``x`` to reduce over when computing per-channel statistics."""
     return [0, *range(2, x.dim())]
 
 
 class PlainNormKernels:
-    """Takes each step with ordinary operators."""
+    """Implements each step with ordinary operators."""
 
     def local_statistics(self, x: Tensor, eps: float) -> ChannelStatistics:
         """Return the statistics of a shard."""
@@ -62,18 +63,20 @@ class PlainNormKernels:
     def combine(
         self, of_ranks: ChannelStatistics, counts: Tensor, running: RunningStatistics, eps: float
     ) -> ChannelStatistics:
-        """Return the statistics of the full tensor, and update the running ones.
+        """Return the full tensor's statistics, and update the running statistics.
 
         Args:
-            of_ranks: The statistics of all shards, of shape ``(ranks, C)``.
-            counts: The positive number of elements in a channel of each shard, as floats.
+            of_ranks: Every shard's statistics, with shape ``(ranks, C)``.
+            counts: The number of elements per channel in each shard, as floats. All must be
+                positive.
             running: The buffers to update.
-            eps: The value that each ``invstd`` includes.
+            eps: The epsilon that was used to compute each ``invstd``.
         """
         count = counts.sum()
         shares = counts[:, None] / count
         mean = (shares * of_ranks.mean).sum(0)
-        # The variance of the whole is that within the shards plus that between their means.
+        # The total variance is the variance within the shards plus the variance between their
+        # means.
         var_within = of_ranks.invstd.pow(-2) - eps
         var_between = (of_ranks.mean - mean).square()
         var = (shares * (var_within + var_between)).sum(0)
@@ -89,7 +92,7 @@ class PlainNormKernels:
     def normalize(
         self, x: Tensor, statistics: ChannelStatistics, weight: Tensor | None, bias: Tensor | None
     ) -> Tensor:
-        """Return the result of batch norm for a shard."""
+        """Apply batch norm to a shard."""
         y = x - per_channel(statistics.mean, x)
         y = y * per_channel(statistics.invstd, x)
         if weight is not None:
@@ -115,7 +118,7 @@ class PlainNormKernels:
         sums: Tensor,
         count: int,
     ) -> Tensor:
-        """Return the gradient of a shard, given the sums and the count of the full tensor."""
+        """Return a shard's input gradient, given the full tensor's sums and element count."""
         plain_mean, weighted_mean = (sums / count).unbind()
         centered = x - per_channel(statistics.mean, x)
         slope = weighted_mean * statistics.invstd.square()
@@ -129,7 +132,7 @@ class PlainNormKernels:
 
 
 class FusedNormKernels(PlainNormKernels):
-    """Takes each step with one of the kernels of ``nn.SyncBatchNorm``."""
+    """Implements each step with one of the kernels that ``nn.SyncBatchNorm`` uses."""
 
     def local_statistics(self, x: Tensor, eps: float) -> ChannelStatistics:
         mean, invstd = torch.batch_norm_stats(x, eps)
@@ -139,7 +142,7 @@ class FusedNormKernels(PlainNormKernels):
         self, of_ranks: ChannelStatistics, counts: Tensor, running: RunningStatistics, eps: float
     ) -> ChannelStatistics:
         mean, invstd = torch.batch_norm_gather_stats_with_counts(
-            # The input only selects the dtype of the counts, for which fp16 would be too small.
+            # `input` only determines the dtype of the counts, and fp16 is too small for them.
             input=of_ranks.mean,
             mean=of_ranks.mean,
             invstd=of_ranks.invstd,
@@ -154,10 +157,12 @@ class FusedNormKernels(PlainNormKernels):
     def normalize(
         self, x: Tensor, statistics: ChannelStatistics, weight: Tensor | None, bias: Tensor | None
     ) -> Tensor:
-        return torch.batch_norm_elemt(x, weight, bias, *statistics, eps=0.0)  # It ignores eps.
+        # The kernel ignores eps.
+        return torch.batch_norm_elemt(x, weight, bias, *statistics, eps=0.0)
 
     def gradient_sums(self, grad: Tensor, x: Tensor, statistics: ChannelStatistics) -> Tensor:
-        # The absent weight would select the dtype of the parameters' gradients, which are unused.
+        # We can omit the weight. It only determines the dtype of the parameter gradients, which we
+        # don't use.
         plain_sum, weighted_sum, _, _ = torch.batch_norm_backward_reduce(
             grad, x, *statistics, weight=None, input_g=True, weight_g=False, bias_g=False
         )
@@ -172,8 +177,8 @@ class FusedNormKernels(PlainNormKernels):
         sums: Tensor,
         count: int,
     ) -> Tensor:
-        # The kernel adds up the counts of the ranks. Unlike a copy from the host, a CUDA graph can
-        # capture a fill.
+        # The kernel sums the per-rank counts, so we can just pass the total. We use torch.full
+        # because a CUDA graph can capture a fill, but not a copy from the host.
         counts = torch.full((1,), count, dtype=torch.int32, device=x.device)
         plain_sum, weighted_sum = sums.unbind()
         return torch.batch_norm_backward_elemt(
@@ -186,7 +191,7 @@ _FUSED = FusedNormKernels()
 
 
 def choose_kernels(x: Tensor) -> PlainNormKernels:
-    """Return the fused kernels if they pass their self-check for the device and dtype of ``x``."""
+    """Return the fused kernels if they pass the self-check for ``x``'s device and dtype."""
     compare = partial(_compare, x.device, x.dtype)
     if passes_self_check("A kernel of SyncBatchNorm", x.device, x.dtype, compare):
         return _FUSED
@@ -194,13 +199,16 @@ def choose_kernels(x: Tensor) -> PlainNormKernels:
 
 
 def _compare(device: torch.device, dtype: torch.dtype) -> dict[str, tuple[Tensor, Tensor]]:
-    """Run both sets of kernels on a small batch. Each memory format has kernels of its own."""
+    """Run both implementations on a small batch, in each memory format.
+
+    PyTorch uses different kernels for each format.
+    """
     height = 7
     shape = (2, 8, height, 6)
     element_count = math.prod(shape)
     angles = torch.arange(element_count, dtype=torch.float32, device=device)
     angles = angles.view(shape)
-    # The shards differ in their means, and the gradient correlates with the input.
+    # Make the shards' means differ, and make the gradient correlate with the input.
     trend = torch.arange(height, device=device)[:, None]
     x = angles.sin() + trend
     grad = (3 * angles).cos() + x / 2
@@ -226,8 +234,8 @@ def _run_two_shards(
     is_affine: bool,
     kernels: PlainNormKernels,
 ) -> dict[str, Tensor]:
-    """Take all steps for the first of two uneven shards, and return the results by name."""
-    eps = 0.25  # This is large enough to matter.
+    """Run every step for the first of two uneven shards, and return the results by name."""
+    eps = 0.25  # Large enough to affect the results.
     first_height = 3
     chunks = x.tensor_split([first_height], dim=2)
     shards = [chunk.contiguous(memory_format=memory_format) for chunk in chunks]

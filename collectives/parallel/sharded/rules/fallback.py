@@ -1,4 +1,4 @@
-"""Runs an operation without a rule on the gathered tensors, or raises an error."""
+"""Handles operations that have no rule, by gathering their inputs or raising an error."""
 
 from __future__ import annotations
 
@@ -28,8 +28,8 @@ aten = torch.ops.aten
 
 @function_rule(OpCategory.ANY)
 def _call(func: Function, /, *args: object, **kwargs: object) -> object:
-    """Pass a function on to the operator rules, and keep the gradients of plain tensors plain."""
-    # Most calls, such as x.shape, x.relu() and x + y, have only sharded tensors.
+    """Call a function so the operator rules handle it, keeping plain tensors' gradients plain."""
+    # Fast path: most calls, such as x.shape, x.relu() and x + y, only involve sharded tensors.
     has_only_sharded = not kwargs and all(map(isinstance, args, repeat(ShardedTensor)))
     if has_only_sharded or not torch.is_grad_enabled():
         return func(*args, **kwargs)
@@ -39,13 +39,14 @@ def _call(func: Function, /, *args: object, **kwargs: object) -> object:
         if name != "out":
             options[name] = _with_plain_gradient(option)
     result = func(*aliases, **options)
-    if args and result is aliases[0]:  # An in-place function returns the tensor that it was given.
+    # An in-place function must return the original tensor, not our alias.
+    if args and result is aliases[0]:
         return args[0]
     return result
 
 
 def _with_plain_gradient(x: Any) -> object:
-    """Return an alias of a plain tensor whose gradient is gathered before it reaches the tensor."""
+    """Return an alias of a plain tensor that gathers its gradient before passing it back."""
     container = type(x)
     if container in (list, tuple):
         items = map(_with_plain_gradient, x)
@@ -55,7 +56,7 @@ def _with_plain_gradient(x: Any) -> object:
         return x
     if x.layout != torch.strided or x.dim() == 0:
         return x
-    alias = x[...]  # Unlike view_as, this lets sparse gradients pass.
+    alias = x[...]  # Unlike view_as, indexing supports sparse gradients.
     alias.register_hook(full_tensor)
     return alias
 
@@ -64,11 +65,11 @@ def _with_plain_gradient(x: Any) -> object:
 
 
 class _Gathered(NamedTuple):
-    """A sharded argument, and the plain tensor that takes its place.
+    """A sharded argument and the plain tensor that replaces it.
 
     Attributes:
-        original: The argument.
-        base: The full tensor that the layout of ``original`` describes.
+        original: The sharded argument.
+        base: The full tensor described by ``original``'s layout.
         plain: The values of ``original``, as a view of ``base``.
     """
 
@@ -79,9 +80,9 @@ class _Gathered(NamedTuple):
 
 @operator_rule(OpCategory.ANY)
 def _run_gathered(func: Operator, /, *args: object, **kwargs: object) -> object:
-    """Run an operator on full tensors, copy its writes back, and shard its results."""
+    """Run an operator on full tensors, copy back any in-place changes, and shard the results."""
     leaves = pytree.tree_leaves((args, kwargs))
-    # A tensor that is passed twice is gathered once, so that it still aliases itself.
+    # If a tensor is passed twice, only gather it once so that the two arguments still alias.
     sharded = {}
     for leaf in leaves:
         if isinstance(leaf, ShardedTensor):
@@ -112,7 +113,7 @@ def _run_gathered(func: Operator, /, *args: object, **kwargs: object) -> object:
         originals[id(argument.plain)] = argument.original
 
     def to_result(y: Tensor) -> Tensor:
-        # An operator that modifies an argument returns that argument.
+        # In-place operators return the argument they modified.
         is_written_argument = any(y is x for x in written)
         if is_written_argument:
             return y
@@ -124,7 +125,7 @@ def _run_gathered(func: Operator, /, *args: object, **kwargs: object) -> object:
 
 
 def _reject_if_memory_matters(func: Operator, x: ShardedTensor) -> None:
-    """Raise for operators that depend on the memory of an argument without declaring it."""
+    """Reject operators that use an argument's memory without declaring that in their schema."""
     is_collective = "c10d" in func.namespace
     if is_collective or func is aten.is_set_to.default:
         hint = (
@@ -136,13 +137,13 @@ def _reject_if_memory_matters(func: Operator, x: ShardedTensor) -> None:
 
 def _gather(x: ShardedTensor) -> _Gathered:
     base, view = gather_base_and_view(x)
-    # No graph is recorded here, but some kernels read requires_grad to decide what to return.
+    # Autograd isn't recording here, but some kernels check requires_grad to decide what to return.
     plain = view.detach().requires_grad_(x.requires_grad)
     return _Gathered(original=x, base=base, plain=plain)
 
 
 def _write_back(func: Operator, argument: _Gathered, *, is_only_write: bool) -> None:
-    """Copy this rank's rows of a gathered argument, which ``func`` has modified, to its shard."""
+    """After ``func`` modifies a gathered argument, copy this rank's rows back to its shard."""
     x = argument.original
     if argument.plain.shape != x.shape:
         raise unsupported(x, f"{func.overloadpacket} cannot resize its output")
@@ -152,11 +153,15 @@ def _write_back(func: Operator, argument: _Gathered, *, is_only_write: bool) -> 
         rows = redistribute(argument.base, layout.unsharded(), layout)
         contents.local.copy_(rows)
     else:
-        x.copy_(argument.plain)  # Its whole base would undo the writes to other views of it.
+        # Copying back the entire base would overwrite changes made through its other views.
+        x.copy_(argument.plain)
 
 
 def _shard_like(y: Tensor, x: ShardedTensor) -> Tensor:
-    """Shard a result that resembles an input. Any layout is correct, so a guess is safe."""
+    """Shard a result like the input ``x`` if their shapes are similar.
+
+    Guessing is safe because any layout gives correct results.
+    """
     if not is_split(x) or y.dim() != x.dim():
         return y
     if y.layout != torch.strided or y.is_quantized:
@@ -168,7 +173,7 @@ def _shard_like(y: Tensor, x: ShardedTensor) -> Tensor:
     return wrap(rows.clone(), layout, order_of(y))
 
 
-# ---- operators that read no values ---------------------------------------------------------------
+# ---- operators that don't read values ------------------------------------------------------------
 
 
 @operator_rule(aten.is_same_size)
@@ -190,7 +195,7 @@ _METHODS_THAT_EXPOSE_MEMORY: dict[Function, str] = {
     Tensor.share_memory_: "share_memory_",
     Tensor.__dlpack__: "__dlpack__",
 }
-if hasattr(Tensor, "const_data_ptr"):  # Older versions of torch lack it.
+if hasattr(Tensor, "const_data_ptr"):  # Not available in older PyTorch versions.
     _METHODS_THAT_EXPOSE_MEMORY[cast("Any", Tensor).const_data_ptr] = "const_data_ptr"
 
 
@@ -217,14 +222,18 @@ def _convert(func: Function, x: Tensor, *args: object) -> object:
 
 @function_rule(Tensor.__float__, Tensor.__int__, Tensor.__index__, Tensor.__bool__, Tensor.item)
 def _to_number(func: Function, x: Tensor) -> object:
-    """``torch.tensor([x[0], x[1]])`` calls these while operators cannot reach the subclass."""
+    """Convert a sharded tensor to a Python number.
+
+    These methods need a function rule because ``torch.tensor([x[0], x[1]])`` calls them while
+    operator dispatch to subclasses is disabled.
+    """
     with torch.no_grad():
         return func(_gathered_copy(x))
 
 
 @function_rule(torch.tensor_split, Tensor.tensor_split)
 def _tensor_split(func: Function, x: Tensor, indices: Any, dim: int = 0) -> object:
-    """Gather the indices, whose memory torch reads directly."""
+    """Gather the indices first, because PyTorch reads their memory directly."""
     require(isinstance(indices, ShardedTensor), "sharded indices")
     return func(x, _gathered_copy(indices), dim)
 
@@ -235,6 +244,7 @@ def _to_numpy(func: Function, x: Tensor, *args: object, **kwargs: object) -> NDA
     array: NDArray[Any] = func(copy, *args, **kwargs)
     shares_memory = array.ctypes.data == copy.data_ptr()
     if shares_memory:
-        # In one process, a write would reach x. Here, it would be lost.
+        # In a single process, writing to the array would modify x. Here the write would be lost, so
+        # make the array read-only.
         array.flags.writeable = False
     return array

@@ -1,4 +1,4 @@
-"""Rules for integer and boolean indices. Slices are views and need no rule here."""
+"""Rules for integer and boolean indexing. Slices are views, so they aren't handled here."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ if TYPE_CHECKING:
 
 aten = torch.ops.aten
 
-# What an index such as x[0, :, mask] applies to one dimension.
+# The part of an index such as x[0, :, mask] that applies to one dimension.
 _Item = int | slice | Tensor
 # Maps dimensions to the tensors that index them.
 _Indices = Mapping[int, Tensor]
 _ALL = slice(None)
 
-# What both x[mask] and x[mask] = value need.
+# Requirements shared by x[mask] and x[mask] = value.
 _ONLY_A_MASK = "a mask to be its only tensor index"
 _FITTING_MASK = "a mask with the shape of the dimensions that it indexes"
 
@@ -54,14 +54,14 @@ def _getitem(_: Function, x: Tensor, index: object) -> Tensor:
     if not tensors:
         return _select_rows(x, items, integer_dims)
 
-    # As in torch, slices and integers are applied first: x[i, 0] becomes x[:, 0][i].
+    # Apply slices and integers first, like PyTorch does: x[i, 0] becomes x[:, 0][i].
     basic_items = dict(items)
     for dim in tensors:
         basic_items[dim] = _ALL
     basic_index = tuple(basic_items.values())
     x = Tensor.__getitem__(x, basic_index)
 
-    # Each integer has removed a dimension. In the example, i now indexes -1 instead of -2.
+    # Each integer removed a dimension. In the example above, i now indexes dim -1 instead of -2.
     indices = {}
     for dim, tensor in tensors.items():
         removed_after = [other for other in integer_dims if other > dim]
@@ -78,7 +78,7 @@ def _getitem(_: Function, x: Tensor, index: object) -> Tensor:
     require(is_only_tensor, _ONLY_A_MASK)
     masked_shape = x.shape[first_dim:][: len(indices)]
     require(masked_shape == mask.shape, _FITTING_MASK)
-    # Merging the masked dimensions turns the mask into a vector.
+    # Flatten the masked dimensions so that the mask becomes a vector.
     merged = x.flatten(first_dim, last_dim)
     return _select_by_mask(merged, last_dim, mask.flatten())
 
@@ -98,7 +98,7 @@ def _index_along(x: Tensor, dim: int, item: _Item) -> tuple[_Item, ...]:
 
 
 def _one_item_per_dim(x: Tensor, index: object) -> dict[int, _Item]:
-    """Map each dimension to an int, a slice or a tensor. A mask is listed for all that it spans.
+    """Map each dimension to an int, slice or tensor. A mask is repeated for every dim it covers.
 
     Example:
         >>> _one_item_per_dim(torch.empty(2, 3, 4), (1, ..., [0, 2]))
@@ -123,7 +123,9 @@ def _one_item_per_dim(x: Tensor, index: object) -> dict[int, _Item]:
     given_count = len(before) + len(after)
     missing_count = x.dim() - given_count
     require(missing_count >= 0, "at most one index for each dimension")
-    if has_ellipsis:  # Even an empty ellipsis separates tensor indices, which moves their result.
+    # Even an empty ellipsis separates tensor indices, which changes where their dimensions go in
+    # the result.
+    if has_ellipsis:
         require(missing_count > 0, "an ellipsis that stands for at least one dimension")
     missing = [_ALL] * missing_count
     items = [*before, *missing, *after]
@@ -144,12 +146,12 @@ def _items_of(entry: object) -> list[_Item]:
     """Return one item for each dimension that an index entry applies to."""
     if isinstance(entry, slice):
         return [entry]
-    # The exact type excludes a bool, which would add a dimension.
+    # Check the exact type to exclude bools, which would add a dimension.
     if type(entry) is int or isinstance(entry, np.integer):
         return [int(entry)]
     if not isinstance(entry, Tensor):
         raise NoRuleError("an index of integers, slices and tensors, without None")
-    # torch reads the value of a tensor without dimensions, and treats it like a Python scalar.
+    # PyTorch reads the value of a 0-dim tensor and treats it like a Python scalar.
     require(entry.dim() > 0, "index tensors with at least one dimension")
     if entry.dtype == torch.bool:
         return [entry] * entry.dim()
@@ -159,9 +161,9 @@ def _items_of(entry: object) -> list[_Item]:
 
 
 def _select_rows(x: Tensor, items: Mapping[int, _Item], integer_dims: list[int]) -> Tensor:
-    """Apply an index such as ``x[:, -1]`` as ``x[:, -1:].squeeze(1)``, to shard its gradient."""
+    """Rewrite an index like ``x[:, -1]`` as ``x[:, -1:].squeeze(1)``, for a sharded gradient."""
     layout = layout_of(x)
-    # Without an integer in a sharded dimension, the rules for views keep the result sharded.
+    # If no integer indexes a sharded dimension, the view rules already keep the result sharded.
     selected_splits = layout.only(integer_dims).splits
     require(selected_splits, "an integer index for a sharded dimension")
 
@@ -181,7 +183,7 @@ def _select_rows(x: Tensor, items: Mapping[int, _Item], integer_dims: list[int])
 
 
 def _with_sharded_gradient(rows: Tensor) -> Tensor:
-    """Keep the gradient of selected rows from being expanded to the size of the full tensor."""
+    """Shard the selected rows' gradient, so that backward doesn't expand it to the full size."""
     if not rows.requires_grad or not is_split(rows):
         return rows
     layout = layout_of(rows)
@@ -214,11 +216,12 @@ def _masked_select(_: Function, x: Tensor, mask: Tensor) -> Tensor:
 
 
 def _select_by_mask(x: Tensor, dim: int, mask: Tensor) -> Tensor:
-    """Keep the rows where a vector is true. They stay with their owners."""
+    """Select the rows where the 1-D ``mask`` is true. Each row stays on the rank that owns it."""
     if is_split(x):
         layout = layout_of(x)
     else:
-        layout = layout_of(mask)  # x is plain, so the mask says which rank takes which rows.
+        # x is a plain tensor, so use the mask's layout to assign its rows to ranks.
+        layout = layout_of(mask)
         layout = layout.moved({-1: dim})
     mask_layout = layout.moved({dim: -1})
     local_mask = localize(mask, mask_layout)
@@ -235,17 +238,17 @@ def _select_by_mask(x: Tensor, dim: int, mask: Tensor) -> Tensor:
 def _masked_split(exchange: Exchange, split: Split, local_mask: Tensor) -> Split:
     """Return the split of the rows that a mask keeps.
 
-    Take the mask ``[1, 0 | 1, 1 | 0, 1]``, of which the first rank has the first and the last run.
-    That rank computes::
+    For example, take the mask ``[1, 0 | 1, 1 | 0, 1]``, where the first rank owns the first and
+    last runs. That rank computes::
 
         is_kept            1 0 0 1
         kept_before_row    0 1 1 1 2
         local_run_ends     2 2 4
         kept_per_run       1 0 1
 
-    The second rank counts ``[0, 2, 0]``. The sum, ``[1, 2, 1]``, gives the new lengths of the runs.
+    The second rank gets ``[0, 2, 0]``. Their sum, ``[1, 2, 1]``, gives the new run lengths.
     """
-    # Like torch, this reads the mask on the host, because it determines the shape.
+    # The mask determines the result's shape, so we have to read it on the host, as PyTorch does.
     is_kept = local_mask.cpu().numpy()
     kept_before_row = np.concatenate([[0], is_kept.cumsum()])
     local_lengths = np.where(split.is_local, split.lengths, 0)
@@ -267,15 +270,16 @@ def _fill_by_mask(
     accumulate: bool = False,
     unsafe: bool = False,
 ) -> Tensor:
-    """Run ``x[mask] = value`` for a scalar value. In ``indices``, None stands for ``:``."""
+    """Run ``x[mask] = value`` for a scalar value. In ``indices``, ``None`` means ``:``."""
     require_split(x)
     *leading, mask = indices
     if mask is None or mask.dtype != torch.bool:
         raise NoRuleError("a boolean mask as its index")
     is_only_tensor = all(index is None for index in leading)
     require(is_only_tensor, _ONLY_A_MASK)
-    # The assignment becomes a torch.where, which cannot add, would broadcast a value with
-    # dimensions instead of scattering it, and would promote the dtype.
+    # We implement the assignment with torch.where, which has three limitations: it can't
+    # accumulate, it would broadcast a non-scalar value instead of scattering it, and it would
+    # promote the dtype.
     require(not accumulate, "accumulate=False")
     require(value.dim() == 0, "a single value to assign")
     require(value.dtype == x.dtype, "a value with the dtype of the tensor")
@@ -298,7 +302,7 @@ def _fill_by_mask(
 
 
 def _select_by_integers(x: Tensor, indices: _Indices) -> Tensor:
-    """Apply integer tensors that broadcast against each other, as in ``x[i, :, j]``."""
+    """Index with integer tensors that broadcast against each other, e.g. ``x[i, :, j]``."""
     has_mask = any(index.dtype == torch.bool for index in indices.values())
     require(not has_mask, _ONLY_A_MASK)
     layout = layout_of(x)
@@ -323,11 +327,11 @@ def _select_by_integers(x: Tensor, indices: _Indices) -> Tensor:
 
 
 class _KeptDims(NamedTuple):
-    """The dimensions that no tensor indexes.
+    """The dimensions that aren't indexed by a tensor.
 
     Attributes:
-        new_dims: Maps each of them to its place in the result.
-        trailing_count: How many of them follow the dimensions of the indices in the result.
+        new_dims: Maps each of these dimensions to its position in the result.
+        trailing_count: How many of them come after the index dimensions in the result.
     """
 
     new_dims: dict[int, int]
@@ -337,11 +341,12 @@ class _KeptDims(NamedTuple):
 def _dims_after_indexing(ndim: int, indexed: Collection[int], index_ndim: int) -> _KeptDims:
     """Return where the dimensions that are not ``indexed`` end up.
 
-    The dimensions of the indices replace the indexed ones if those are adjacent, and otherwise
-    come first.
+    If the indexed dimensions are adjacent, the index tensors' dimensions take their place.
+    Otherwise, the index tensors' dimensions come first.
 
     Example:
-        For vectors ``i`` and ``j``, these are ``x[:, i, j, :]`` and ``x[:, i, :, j]``.
+        The following calls correspond to ``x[:, i, j, :]`` and ``x[:, i, :, j]``, where ``i`` and
+        ``j`` are vectors.
 
         >>> _dims_after_indexing(4, indexed=[-3, -2], index_ndim=1)
         _KeptDims(new_dims={-4: -3, -1: -1}, trailing_count=1)
@@ -373,8 +378,8 @@ def _gather(_: Function, x: Tensor, dim: int, index: Tensor) -> Tensor:
     layout = layout_of(x)
     dim = negative_dim(x, dim)
     others = layout.without([dim])
-    require(dim in layout.splits, "a sharded dim")  # Otherwise, the operator has a rule.
-    # torch also allows a smaller index, but that could not be divided like the input.
+    require(dim in layout.splits, "a sharded dim")  # The operator rule handles unsharded dims.
+    # PyTorch also allows a smaller index, but we couldn't shard that the same way as the input.
     spans_others = fits(others, index.shape)
     require(spans_others, "an index that spans the other sharded dimensions")
     require(index.dim() == x.dim(), "an index with as many dimensions as its input")
@@ -389,9 +394,10 @@ def _gather(_: Function, x: Tensor, dim: int, index: Tensor) -> Tensor:
 
 
 def _require_small_selection(selected: int, available: int) -> None:
-    """Pass the call on if it selects so much that it amounts to a gather, which is reported.
+    """Decline the call if it selects so many elements that it's effectively a gather.
 
-    Every rank gets all of the selected elements.
+    Every rank receives all the selected elements, so a large selection should be reported like any
+    other gather.
     """
     require(2 * selected <= available, "indices that select at most half of the sharded rows")
 
@@ -403,17 +409,18 @@ def _look_up(
     result_layout: Layout,
     trailing_count: int,
 ) -> Tensor:
-    """Let the owner of each indexed element contribute it to a sum, and all other ranks zero.
+    """Look up elements with an all-reduce: the owner contributes the value, and the others zero.
 
-    To take ``[4, 0]`` of ``[a, b, c | d, e, f]``, the ranks translate the indices to ``[-1, 0]``
-    and ``[1, -1]``, where -1 marks another rank's row. They contribute ``[0, a]`` and ``[e, 0]``.
+    For example, to take indices ``[4, 0]`` from ``[a, b, c | d, e, f]``, the two ranks convert them
+    to the local indices ``[-1, 0]`` and ``[1, -1]``, where -1 means that another rank owns the row.
+    They then contribute ``[0, a]`` and ``[e, 0]`` to the sum.
 
     Args:
         x: The sharded tensor.
-        indices: Plain tensors of global rows.
-        select: Indexes the shard, given such tensors of local rows.
+        indices: Plain tensors of global row indices.
+        select: Indexes the shard, given tensors of local row indices.
         result_layout: The layout of the result.
-        trailing_count: The number of dimensions of the result that follow those of the indices.
+        trailing_count: How many of the result's dimensions come after the index dimensions.
     """
     layout = layout_of(x)
     indexed = layout.only(indices)
@@ -421,7 +428,7 @@ def _look_up(
         values = select(localize(x, layout), indices)
         return assemble(values, result_layout)
 
-    # The contributions of the ranks are added up, which takes numbers.
+    # We sum the ranks' contributions, which requires a numeric dtype.
     require(x.dtype != torch.bool, "a dtype other than bool")
     local = localize(x, layout)
     local_indices = dict(indices)
@@ -431,7 +438,8 @@ def _look_up(
         local_rows = table[indices[dim]]
         is_owner = is_owner & (local_rows >= 0)
         local_indices[dim] = local_rows.clamp(min=0)
-        if split.count == 0:  # The lookup needs a row, whose values are then discarded.
+        # We can't index an empty shard, so create a dummy row. Its values are discarded.
+        if split.count == 0:
             local = local.sum(dim, keepdim=True, dtype=local.dtype)
     values = select(local, local_indices)
     is_owner = _append_dims(is_owner, trailing_count)
@@ -440,9 +448,9 @@ def _look_up(
 
 
 def _local_row_table(split: Split) -> Tensor:
-    """Return the index of each global row in this rank's shard, or -1 if another rank has it.
+    """Return a table that maps global rows to local indices, with -1 for other ranks' rows.
 
-    If the rank owns the rows 0, 1 and 4 of 5, the table is ``[0, 1, -1, -1, 2]``.
+    For example, if this rank owns rows 0, 1 and 4 out of 5, the table is ``[0, 1, -1, -1, 2]``.
     """
     is_local = np.repeat(split.is_local, split.lengths)
     local_rows = is_local.cumsum() - 1
@@ -468,11 +476,11 @@ def _min_and_position(
 
 
 def _take_extremum(find: Function, x: Tensor, dim: int, keepdim: bool) -> tuple[Tensor, Tensor]:
-    """Return the values at the positions that ``argmax`` or ``argmin`` finds, and the positions."""
-    require(type(dim) is int, "an integer dim")  # It may be the second tensor of max(a, b).
+    """Return the extreme values and their positions, using ``argmax`` or ``argmin`` as ``find``."""
+    require(type(dim) is int, "an integer dim")  # In max(a, b), this argument is a tensor.
     is_sharded_dim = negative_dim(x, dim) in layout_of(x).splits
     require(is_sharded_dim, "a sharded dim")
-    require(x.dtype != torch.bool, "a dtype other than bool")  # argmax and argmin refuse it.
+    require(x.dtype != torch.bool, "a dtype other than bool")  # argmax and argmin reject bool.
     positions = find(x.detach(), dim, keepdim=True)
     values = _gather(torch.gather, x, dim, positions)
     if keepdim:

@@ -1,8 +1,9 @@
 """The rule for ``interpolate``, which resamples one dimension at a time.
 
-Each output row has a *source*, which is a fractional input row. Doubling 4 rows linearly gives the
-sources ``[0, 0.25, 0.75, 1.25 | 1.75, 2.25, 2.75, 3]``. The second of two ranks therefore fetches
-rows 1 to 3, and its first output row is ``0.25 * x[1] + 0.75 * x[2]``.
+Each output row has a *source*, which is a fractional position in the input. For example, linearly
+upsampling 4 rows by a factor of two gives the sources
+``[0, 0.25, 0.75, 1.25 | 1.75, 2.25, 2.75, 3]``. With two ranks, the second one fetches rows 1 to 3,
+and its first output row is ``0.25 * x[1] + 0.75 * x[2]``.
 """
 
 from __future__ import annotations
@@ -33,14 +34,14 @@ def _interpolate(func: Function, x: Tensor, **options: Any) -> Tensor:
     mode = options["mode"]
     is_linear = mode in _LINEAR_MODES
     is_nearest = mode in _NEAREST_MODES
-    # Other modes, and antialiasing, read more than the two rows around a source.
+    # Antialiasing and the other modes read more than just the two rows around each source.
     require(is_linear or is_nearest, "a nearest or linear mode")
     require_only_spatial_splits(x)
     require(not options["antialias"], "antialias=False")
     if is_linear:
         require(x.is_floating_point(), "a floating-point tensor for a linear mode")
 
-    # Resizing one element validates the mode, and gives the dtype that follows from autocast.
+    # Resize a single element to validate the mode and find the result dtype under autocast.
     element_shape = [1] * x.dim()
     element = torch.zeros(element_shape, dtype=x.dtype, device=x.device)
     result_dtype = func(element, size=1, mode=mode).dtype
@@ -57,7 +58,7 @@ def _interpolate(func: Function, x: Tensor, **options: Any) -> Tensor:
         own_position = split.group.position
         sources_by_rank = sources[dim].split(split.counts)
         tiles[dim] = [_rows_around(rank_sources) for rank_sources in sources_by_rank]
-        # From here on, the sources are those of this rank, and count from the start of its tile.
+        # Keep only this rank's sources, and make them relative to the start of its tile.
         own_tile = tiles[dim][own_position]
         own_sources = sources_by_rank[own_position]
         sources[dim] = own_sources - own_tile.start
@@ -70,7 +71,7 @@ def _interpolate(func: Function, x: Tensor, **options: Any) -> Tensor:
 
 
 def _sources(x: Tensor, dim: int, dtype: torch.dtype, options: Mapping[str, Any]) -> Tensor:
-    """Return the source of each output row, by letting torch interpolate the row indices."""
+    """Compute each output row's source by having PyTorch interpolate the row indices."""
     size = x.shape[dim]
     indices = torch.arange(size, dtype=dtype, device="cpu")
     mode = options["mode"]
@@ -83,8 +84,9 @@ def _sources(x: Tensor, dim: int, dtype: torch.dtype, options: Mapping[str, Any]
     sources: Tensor = F.interpolate(signal, **options_1d)
     sources = sources.flatten().clamp(max=size - 1)
 
-    # If the output is exactly as large as the input, or twice as large, some of torch's 2-D and 3-D
-    # kernels ignore scale_factor and repeat each row. The 1-D kernel above does not ignore it.
+    # If the output is exactly the same size as the input or twice the size, some of PyTorch's 2-D
+    # and 3-D kernels ignore scale_factor and just repeat each row. The 1-D kernel we used above
+    # doesn't, so check that the two agree.
     ratio = len(sources) / size
     is_2d_or_3d = x.dim() > 3
     if mode == "nearest" and is_2d_or_3d and ratio in (1, 2):
@@ -95,14 +97,14 @@ def _sources(x: Tensor, dim: int, dtype: torch.dtype, options: Mapping[str, Any]
 
 
 def _rows_around(sources: Tensor) -> range:
-    """Return the input rows that are read for these sources."""
+    """Return the range of input rows needed to interpolate at these sources."""
     first = int(sources.min())
     last = int(sources.max().ceil())
     return range(first, last + 1)
 
 
 def _resample(x: Tensor, dim: int, sources: Tensor, *, is_linear: bool) -> Tensor:
-    """Read ``x`` at fractional rows. The source 1.25 gives ``0.75 * x[1] + 0.25 * x[2]``."""
+    """Sample ``x`` at fractional rows, e.g. 1.25 gives ``0.75 * x[1] + 0.25 * x[2]``."""
     sources = upload(sources, x.device)
     lower = x.index_select(dim, sources.long())
     if not is_linear:

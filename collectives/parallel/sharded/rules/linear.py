@@ -27,14 +27,14 @@ aten = torch.ops.aten
 def _linear(func: Function, x: Tensor, weight: Tensor, bias: Tensor | None = None) -> Tensor:
     layout = layout_of(x)
     require(-1 not in layout.splits, "unsharded features")
-    # A bias with more dimensions could differ between the rows.
+    # A bias with more dimensions could have a different value for each row.
     is_bias_shared = bias is None or bias.dim() <= 1
     require(is_bias_shared, "a bias with at most one dimension")
     local_x = localize(x, layout)
     local_weight = replicate(weight, layout)
     local_bias = replicate(bias, layout)
     y = func(local_x, local_weight, local_bias)
-    if weight.dim() != 2:  # A vector of weights leaves no features.
+    if weight.dim() != 2:  # With a 1-D weight, the result has no feature dimension.
         layout = layout.squeezed([-1])
     return assemble(y, layout)
 
@@ -42,18 +42,20 @@ def _linear(func: Function, x: Tensor, weight: Tensor, bias: Tensor | None = Non
 @function_rule(F.embedding)
 def _embedding(func: Function, indices: Tensor, weight: Tensor, **options: object) -> Tensor:
     layout = layout_of(indices)
-    # These options depend on which indices occur on any rank.
+    # These options would need to take every rank's indices into account.
     require(not options["max_norm"], "max_norm=None")
     require(not options["scale_grad_by_freq"], "scale_grad_by_freq=False")
     require(not options["sparse"], "sparse=False")
     require(indices.numel() > 0, "at least one index")
 
     local_indices = localize(indices, layout)
-    # With a large vocabulary, a copy of this gradient would be the peak of a step's memory.
+    # Avoid copying the weight's gradient. With a large vocabulary, that copy would determine the
+    # step's peak memory.
     local_weight = replicate(weight, layout, owns_grad=True)
     if local_indices.numel() > 0:
         y = func(local_indices, local_weight, **options)
-    else:  # torch's double backward fails without indices, so look up a row and discard it.
+    else:
+        # PyTorch's double backward fails on empty indices, so look up a dummy row and discard it.
         any_index = local_indices.new_zeros(1)
         row = func(any_index, local_weight, **options)
         feature_count = row.size(-1)
@@ -64,14 +66,14 @@ def _embedding(func: Function, indices: Tensor, weight: Tensor, **options: objec
 @function_rule(F.one_hot)
 def _one_hot(func: Function, x: Tensor, num_classes: int = -1) -> Tensor:
     layout = layout_of(x)
-    if num_classes == -1:  # Each rank would infer another number from its own rows.
+    if num_classes == -1:  # Otherwise, each rank would infer a different number from its own rows.
         num_classes = int(x.max()) + 1
     y = func(localize(x, layout), num_classes)
     return assemble(y, layout.unsqueezed(-1))
 
 
 # Think of a @ b as a tensor of shape (inner, batch, rows, columns) that is summed over its first
-# dimension. One layout of that tensor then describes both operands and the result.
+# dimension. A single layout for that tensor then describes both operands and the result.
 _INNER = -4
 _BATCH = -3
 _ROWS = -2
@@ -85,7 +87,8 @@ def _matmul(func: Operator, a: Tensor, b: Tensor) -> Tensor:
     """Multiply the shards. If the inner dimension is sharded, add up the ranks' products."""
     are_strided = a.layout == b.layout == torch.strided
     require(are_strided, "operands that are not sparse")
-    # The shards might hide these mistakes. The fallback raises torch's own error for them.
+    # Sharding could hide these errors. Leave them to the fallback, which raises PyTorch's usual
+    # error.
     require(a.dtype == b.dtype, "operands of the same dtype")
     require(a.dim() == b.dim(), "operands with the same number of dimensions")
     batches_match = a.shape[:-2] == b.shape[:-2]
@@ -97,7 +100,7 @@ def _matmul(func: Operator, a: Tensor, b: Tensor) -> Tensor:
     local_a = _localize_operand(a, _DIMS_OF_A, product)
     local_b = _localize_operand(b, _DIMS_OF_B, product)
     summed_axes = product.only([_INNER]).axes
-    if summed_axes:  # Only the total is rounded to half precision.
+    if summed_axes:  # Upcast so that we only round to half precision once, after summing.
         local_a = upcast(local_a)
         local_b = upcast(local_b)
     result_layout = product.without([_INNER])
@@ -106,7 +109,7 @@ def _matmul(func: Operator, a: Tensor, b: Tensor) -> Tensor:
 
 
 def _layout_of_product(a: Tensor, b: Tensor) -> Layout:
-    """Combine the layouts of the operands. Where they disagree, the larger one keeps its own."""
+    """Combine the operands' layouts. If they conflict, the larger operand's layout wins."""
     layouts = []
     if is_split(a):
         layout_from_a = layout_of(a).moved(_DIMS_OF_A)
@@ -118,12 +121,12 @@ def _layout_of_product(a: Tensor, b: Tensor) -> Layout:
     if b.numel() > a.numel():
         layouts.reverse()
     preferred = layouts[0]
-    other = layouts[-1]  # This is the same layout if only one operand has one.
+    other = layouts[-1]  # Same as `preferred` if only one operand has a layout.
     return preferred.extended(other)
 
 
 def _localize_operand(x: Tensor, dims_in_product: Mapping[int, int], product: Layout) -> Tensor:
-    """Return the slice of an operand that this rank's shard of the product needs."""
+    """Return the slice of an operand that this rank needs for its shard of the product."""
     dims_in_operand = {in_product: dim for dim, in_product in dims_in_product.items()}
     layout = product.moved(dims_in_operand)
     return localize(x, layout)
@@ -137,14 +140,14 @@ def _add_matmul(
     require(have_same_dtype, "operands of the same dtype")
     require(a.is_floating_point(), "real floating-point operands")
     product = torch.matmul(a, b) * alpha
-    if beta == 0:  # As in torch, even a NaN in the bias is then ignored.
+    if beta == 0:  # Ignore the bias entirely, even if it contains NaNs, as PyTorch does.
         return product
     return product.add_(bias, alpha=beta)
 
 
 @operator_rule(aten.dot, aten.mv)
 def _vector_product(_: Operator, a: Tensor, b: Tensor) -> Tensor:
-    """Treat the vector ``b`` as a matrix with one column, so that the rule for ``mm`` applies."""
+    """Treat the vector ``b`` as a one-column matrix, so that we can reuse the ``mm`` rule."""
     require(a.dim() in (1, 2), "a vector or a matrix as its first operand")
     require(b.dim() == 1, "a vector as its second operand")
     matrix_a = torch.atleast_2d(a)

@@ -1,4 +1,4 @@
-"""Rules for loss functions: each rank computes the losses of its rows, and these are reduced."""
+"""Rules for loss functions. Each rank computes its own rows' losses, which are then reduced."""
 
 from __future__ import annotations
 
@@ -22,7 +22,8 @@ if TYPE_CHECKING:
     from ..layout import Layout
 
 _DEFAULT_IGNORE_INDEX = -100
-# Their weight only scales each loss. The others also divide the mean by the sum of the weights.
+# For these losses, `weight` just scales each term. The other losses also normalize the mean by the
+# sum of the weights.
 _BINARY_LOSSES = (F.binary_cross_entropy, F.binary_cross_entropy_with_logits)
 
 
@@ -55,7 +56,7 @@ def _elementwise_loss(
     _require_known_reduction(reduction, options)
     require(x.shape == target.shape, "a target with the shape of its input")
     if func not in _BINARY_LOSSES:
-        # torch computes the weighted loss with operators that stay sharded.
+        # PyTorch computes the weighted loss with operators that already stay sharded.
         require(options.get("weight") is None, "a call without a weight")
     losses = elementwise(func, x, target, reduction="none", **options)
     return _reduce(losses, reduction)
@@ -71,7 +72,10 @@ def _classification_loss(
     reduction: str,
     **options: Any,
 ) -> Tensor:
-    """``x`` has the shape ``(N, C, ...)``. The target holds labels, or ``C`` probabilities each."""
+    """Compute the loss for scores ``x`` of shape ``(N, C, ...)``.
+
+    For each position, ``target`` contains either a class label or ``C`` class probabilities.
+    """
     _require_known_reduction(reduction, options)
     require(x.dim() > 1, "an input with a batch dimension")
     class_dim = channel_dim(x)
@@ -93,12 +97,12 @@ def _classification_loss(
 
 
 def _layout_of_scores(x: Tensor, target: Tensor, *, has_labels: bool) -> Layout:
-    """Return the layout of ``x``. If it has none, derive one from that of the target."""
+    """Return the layout of ``x``, or derive one from the target's layout if ``x`` has none."""
     if is_split(x):
         return layout_of(x)
     if not has_labels:
         return common_layout([target], x.shape)
-    # Labels lack the classes, so their batch dimension is one place closer to the end.
+    # Labels have no class dimension, so their batch dimension is one place closer to the end.
     layout = layout_of(target)
     new_dims = {dim: dim for dim in layout.splits}
     new_dims[-target.dim()] = -x.dim()
@@ -108,7 +112,7 @@ def _layout_of_scores(x: Tensor, target: Tensor, *, has_labels: bool) -> Layout:
 def _mean_over_labels(
     losses: Tensor, labels: Tensor, weight: Tensor | None, ignore_index: int, layout: Layout
 ) -> Tensor:
-    """Divide the sum of all ranks' losses by the class weights of the labels that count."""
+    """Divide the total loss across ranks by the total class weight of the non-ignored labels."""
     is_counted = labels != ignore_index
     label_weights = is_counted
     if weight is not None:
@@ -120,7 +124,7 @@ def _mean_over_labels(
     local_sums = torch.stack([local_loss, local_weight])
     sums = assemble(local_sums, layout.unsharded(), total=layout.axes)
     total_loss, total_weight = sums.unbind()
-    # If all labels are ignored, torch's loss is NaN too, and its gradient is zero.
+    # If all labels are ignored, the loss is NaN and its gradient is zero, just like in PyTorch.
     return (total_loss / total_weight).to(losses.dtype)
 
 
@@ -147,7 +151,8 @@ def _linear_cross_entropy(
     local_target = localize(target, target_layout)
     has_labels = not target.is_floating_point()
     is_chunked = options["options"] is not None
-    # The chunked sum saves a matrix product, but would round each partial sum in half precision.
+    # With chunking, reduction="sum" saves a matrix product. We avoid it in half precision, where it
+    # would round each partial sum.
     is_half_precision = x.dtype.itemsize <= 2
     sums_locally = is_chunked and has_labels and reduction != "none" and not is_half_precision
     losses = func(
@@ -169,5 +174,5 @@ def _linear_cross_entropy(
     return _reduce(assemble(losses, loss_layout), reduction)
 
 
-if hasattr(F, "linear_cross_entropy"):  # Older versions of torch lack it.
+if hasattr(F, "linear_cross_entropy"):  # Not available in older PyTorch versions.
     function_rule(F.linear_cross_entropy)(_linear_cross_entropy)

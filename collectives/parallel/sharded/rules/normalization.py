@@ -1,10 +1,12 @@
-"""Rules for normalization, with statistics that are combined across ranks.
+"""Rules for normalization layers, which combine their statistics across ranks.
 
 Batch, group and instance norm all compute local moments, combine them with a differentiable
-all-reduce, and apply an affine map. The two autograd functions here use the fused batch norm
-kernels, save only the input, and round the input gradient of fp16/bf16 tensors only once.
+all-reduce, and apply an affine transform. The two autograd functions for this, ``_Moments`` and
+``_Affine``, use the fused batch norm kernels, save only the input, and round the input gradient of
+fp16/bf16 tensors only once.
 
-On CUDA, where each small kernel costs a launch, batch norm takes the steps of ``nn.SyncBatchNorm``.
+On CUDA, launching many small kernels is expensive, so batch norm follows the same steps as
+``nn.SyncBatchNorm`` instead.
 """
 
 from __future__ import annotations
@@ -109,7 +111,7 @@ def _group_norm(
     layout = _layout_for_groups(x)
     local = localize(x, layout)
     channel_count = x.shape[1]
-    # A tiny input validates the arguments, and gives the dtype that follows from autocast.
+    # Run on a tiny input to validate the arguments and find the result dtype under autocast.
     with torch.no_grad():
         tiny = local.new_zeros(1, channel_count, 2)
         dtype = func(tiny, num_groups, weight, bias, eps).dtype
@@ -144,7 +146,7 @@ def _instance_norm(
 
 
 def _layout_for_groups(x: Tensor) -> Layout:
-    """Return the layout in which group or instance norm runs."""
+    """Return the layout to use for computing group or instance norm."""
     layout = layout_of(x)
     require_only_spatial_splits(x)
     require(x.numel() > 0, "a tensor that is not empty")
@@ -154,7 +156,7 @@ def _layout_for_groups(x: Tensor) -> Layout:
 def _normalize_each_sample(
     local: Tensor, layout: Layout, parameters: _NormOptions, group_size: int
 ) -> Tensor:
-    """Normalize an ``(N, C, ...)`` shard as one sample with ``N * C`` channels."""
+    """Normalize an ``(N, C, ...)`` shard by treating it as one sample with ``N * C`` channels."""
     sample_count = len(local)
     spatial_shape = local.shape[2:]
     folded = local.reshape(1, -1, *spatial_shape)
@@ -181,9 +183,10 @@ def _layer_norm(func: Function, x: Tensor, shape: Sequence[int], **options: Any)
     trailing_shape = x.shape[-len(shape) :]
     require(trailing_shape == tuple(shape), "an input that ends in normalized_shape")
     eps = options["eps"]
-    require(eps is not None, "an explicit eps")  # Otherwise, the kernel of rms_norm chooses one.
+    # With eps=None, the rms_norm kernel picks its own value.
+    require(eps is not None, "an explicit eps")
     require(x.is_floating_point(), "a real floating-point tensor")
-    # Normalizing one element gives the dtype that follows from autocast.
+    # Normalize a single element to find the result dtype under autocast.
     element = torch.ones(1, dtype=x.dtype, device=x.device)
     dtype = func(element, [1]).dtype
 
@@ -195,7 +198,7 @@ def _layer_norm(func: Function, x: Tensor, shape: Sequence[int], **options: Any)
 
     local = localize(y, layout)
     weight = options["weight"]
-    bias = options.get("bias")  # rms_norm has no such argument.
+    bias = options.get("bias")  # rms_norm doesn't take a bias.
     if weight is not None:
         local = local * localize(weight, layout)
     if bias is not None:
@@ -203,7 +206,7 @@ def _layer_norm(func: Function, x: Tensor, shape: Sequence[int], **options: Any)
     return assemble(local.to(dtype), layout)
 
 
-# ---- statistics over all ranks -------------------------------------------------------------------
+# ---- cross-rank statistics -----------------------------------------------------------------------
 
 
 def _normalize(
@@ -212,21 +215,22 @@ def _normalize(
     """Normalize each group of ``group_size`` channels of an ``(N, C, ...)`` shard.
 
     Returns:
-        The normalized shard, and the global mean and biased variance of shape ``(C,)``.
+        The normalized shard, the global mean and the global biased variance. The last two have
+        shape ``(C,)``.
     """
     local_mean, local_var, proxy = _Moments.apply(x)  # type: ignore[no-untyped-call]
     mean, var = _combine_moments(local_mean, local_var, layout, group_size)
 
-    # The result is (x - center) * scale + shift. The center is the rounded mean, and a constant,
-    # so the shift carries both the rounding error and the gradient of the mean.
-    center = mean.detach().to(proxy.dtype).contiguous()  # The kernels ignore its strides.
+    # We compute (x - center) * scale + shift, where center is the mean, rounded and detached. The
+    # shift corrects for the rounding error and carries the mean's gradient.
+    center = mean.detach().to(proxy.dtype).contiguous()  # The kernels assume that it's contiguous.
     scale = (var + parameters.eps).rsqrt()
     if parameters.weight is not None:
         scale = scale * parameters.weight
     shift = (center - mean) * scale
     if parameters.bias is not None:
         shift = shift + parameters.bias
-    # Stacking them lets one all-reduce sum both gradients.
+    # Stack scale and shift so that a single all-reduce sums both gradients.
     stacked = torch.stack([scale, shift])
     stacked = replicate(stacked, layout)
     scale, shift = stacked.to(proxy.dtype)
@@ -237,16 +241,16 @@ def _normalize(
 def _combine_moments(
     local_mean: Tensor, local_var: Tensor, layout: Layout, group_size: int
 ) -> tuple[Tensor, Tensor]:
-    """Return the mean and biased variance of each channel's group, over all ranks.
+    """Return the mean and biased variance of each channel's group, across all ranks.
 
-    Unlike variances, the means of ``x`` and of ``x**2`` can be averaged. For ``[1, 3 | 8]``, the
-    ranks have the means 2 and 8, the mean squares 5 and 64, and the shares 2/3 and 1/3. That gives
-    a mean of 4, a mean square of 74/3, and a variance of 74/3 - 4**2 = 26/3. This subtraction
-    cancels digits, so everything is computed in float64.
+    We can't average variances across ranks, but we can average the means of ``x`` and ``x**2``. For
+    example, with ``[1, 3 | 8]``, the ranks have means 2 and 8, mean squares 5 and 64, and weights
+    2/3 and 1/3. That gives a mean of 4, a mean square of 74/3, and a variance of 74/3 - 4**2 =
+    26/3. The subtraction loses precision, so we compute everything in float64.
     """
     local_mean_square = local_var + local_mean.double().square()
     by_channel = torch.stack([local_mean.double(), local_mean_square])
-    grouped_shape = (2, -1, group_size)  # The two moments, the groups, and the channels of a group.
+    grouped_shape = (2, -1, group_size)  # (moments, groups, channels per group)
     by_group = by_channel.view(grouped_shape).mean(2, keepdim=True)
 
     share = 1.0
@@ -260,10 +264,10 @@ def _combine_moments(
 
 
 def _match_input_format(grad: Tensor | None, *, is_contiguous: bool) -> Tensor | None:
-    """Give a gradient the memory format of the input of batch norm.
+    """Convert a gradient to the same memory format as batch norm's input.
 
-    torch's CPU kernel can mistake channels-last for contiguous if the batch has one sample. It is
-    then silently wrong, unless the input and the gradient have the same format.
+    With a batch size of one, PyTorch's CPU kernel can mistake channels-last for contiguous. It then
+    silently gives wrong results unless the input and the gradient have the same format.
     """
     if grad is None or len(grad) > 1:
         return grad
@@ -278,8 +282,9 @@ def _match_input_format(grad: Tensor | None, *, is_contiguous: bool) -> Tensor |
 class _Moments(torch.autograd.Function):
     """Returns the mean and variance of each channel, and a proxy for the input.
 
-    The proxy has the shape of the input, at least float32 precision, and no data. ``_Affine``
-    returns its part of the input gradient through the proxy so that it is not rounded separately.
+    The proxy is a placeholder with the input's shape, at least float32 precision, and no data.
+    ``_Affine`` sends its share of the input gradient back through the proxy, so that the two shares
+    are added before rounding.
     """
 
     @staticmethod
@@ -303,7 +308,8 @@ class _Moments(torch.autograd.Function):
         x, mean = ctx.saved_tensors
         count = x.numel() // x.shape[1]
 
-        # The moments add (grad_mean + 2 * grad_var * (x - mean)) / count = slope * x + offset.
+        # The moments' contribution to the gradient is (grad_mean + 2 * grad_var * (x - mean)) /
+        # count, which we write as slope * x + offset.
         slope = torch.zeros_like(mean) if grad_var is None else 2 * grad_var / count
         offset = -slope * mean
         if grad_mean is not None:
@@ -317,7 +323,7 @@ class _Moments(torch.autograd.Function):
 
 
 class _Affine(torch.autograd.Function):
-    """Computes ``(x - center) * scale + shift`` per channel, for a constant ``center``."""
+    """Computes ``(x - center) * scale + shift`` per channel. ``center`` gets no gradient."""
 
     @staticmethod
     def forward(
@@ -334,7 +340,8 @@ class _Affine(torch.autograd.Function):
         if grad is None:
             return (None,) * 5
         x, center, scale = ctx.saved_tensors
-        if torch.is_grad_enabled():  # The kernel's double backward assumes local statistics.
+        # Avoid the kernel here, because its double backward assumes that the statistics are local.
+        if torch.is_grad_enabled():
             other_dims = non_channel_dims(x)
             centered = x - per_channel(center, x)
             grad_scale = (grad * centered).sum(other_dims)
@@ -360,10 +367,11 @@ class _Affine(torch.autograd.Function):
 
 
 def _fits_fused_kernels(x: Tensor, arguments: Sequence[Tensor | None], eps: float) -> bool:
-    """Return whether ``_FusedBatchNorm`` applies. Its kernels do not check their arguments."""
+    """Return whether we can use ``_FusedBatchNorm``. Its kernels don't validate their arguments."""
     if not x.is_cuda or not x.is_floating_point():
         return False
-    if eps <= 0:  # A channel that is constant in one shard would have an infinite invstd there.
+    # If a channel were constant within a shard, that shard's invstd would be infinite.
+    if eps <= 0:
         return False
     channel_count = x.shape[1]
     if x.numel() > MAX_COUNT * channel_count:
@@ -379,7 +387,7 @@ def _fits_fused_kernels(x: Tensor, arguments: Sequence[Tensor | None], eps: floa
 
 
 def _as_vector(x: Tensor | None, dtype: torch.dtype) -> Tensor | None:
-    """Return a parameter or a buffer as the kernels read it. That is usually ``x`` itself."""
+    """Convert a parameter or buffer to the format the kernels expect. Usually a no-op."""
     if x is None:
         return None
     return x.to(dtype).contiguous()
@@ -388,8 +396,9 @@ def _as_vector(x: Tensor | None, dtype: torch.dtype) -> Tensor | None:
 def _gather_statistics(
     local: ChannelStatistics, count: int, layout: Layout
 ) -> tuple[ChannelStatistics, Tensor]:
-    """Return the statistics and the counts of all shards, with one row for each rank."""
-    # Every rank knows all counts, but copying them from the host would cost more than sending them.
+    """Gather every shard's statistics and element count, with one row per rank."""
+    # Every rank could compute all the counts, but sending them is cheaper than copying them from
+    # the host.
     own_count = local.mean.new_full((1,), count)
     own_row = torch.cat([local.mean, local.invstd, own_count])
     rows = own_row[None]
@@ -403,10 +412,10 @@ def _gather_statistics(
 
 
 class _FusedBatchNorm(torch.autograd.Function):
-    """Batch norm of a shard in training mode, with one collective per pass and mesh axis.
+    """Training-mode batch norm for a shard, with one collective per mesh axis in each pass.
 
-    The gradients of the weight and the bias follow from the sums that the input's needs, so they
-    are those of the full tensor on every rank.
+    The weight and bias gradients come from the same all-reduced sums as the input gradient, so
+    every rank gets their values for the full tensor.
     """
 
     @staticmethod
@@ -425,7 +434,8 @@ class _FusedBatchNorm(torch.autograd.Function):
         count = x.numel() // x.shape[1]
         of_ranks, counts = _gather_statistics(local, count, layout)
 
-        # The kernel updates the buffers in place. A converted copy has to be written back.
+        # The kernel updates the buffers in place, so if we had to convert one, we copy the result
+        # back.
         dtype = local.mean.dtype
         mean = _as_vector(running.mean, dtype)
         var = _as_vector(running.var, dtype)
@@ -462,7 +472,7 @@ class _FusedBatchNorm(torch.autograd.Function):
 
         results: list[Tensor | None] = [None] * 6
         for index, gradient in enumerate(gradients):
-            if ctx.needs_input_grad[index]:  # An absent parameter must not get a gradient.
+            if ctx.needs_input_grad[index]:  # A parameter that is None must not get a gradient.
                 results[index] = gradient
         return tuple(results)
 
@@ -475,7 +485,7 @@ def _fused_gradients(
     statistics: ChannelStatistics,
     layout: Layout,
 ) -> tuple[Tensor | None, ...]:
-    """Return the gradients of ``x``, if it requires one, of the weight and of the bias."""
+    """Return the gradients of ``x`` (if it requires grad), the weight and the bias."""
     memory_format = memory_format_of(x)
     dense = x.contiguous(memory_format=memory_format)
     grad = grad.contiguous(memory_format=memory_format)
@@ -496,12 +506,13 @@ def _fused_gradients(
 def _recorded_gradients(
     grad: Tensor, x: Tensor, weight: Tensor | None, layout: Layout, eps: float
 ) -> tuple[Tensor, ...]:
-    """Return differentiable gradients of ``x``, the weight and the bias, by normalizing again."""
+    """Recompute the forward pass to get differentiable gradients for ``x``, weight and bias."""
     dtype = torch.promote_types(x.dtype, torch.float32)
-    bias = x.new_zeros(x.shape[1], dtype=dtype)  # No gradient depends on its value.
+    bias = x.new_zeros(x.shape[1], dtype=dtype)  # None of the gradients depend on the bias's value.
     if weight is None:
         weight = torch.ones_like(bias)
-    # With aliases as its inputs, autograd does not follow x to an earlier use of the same weight.
+    # Differentiate with respect to aliases. Otherwise, autograd would follow x back to any earlier
+    # use of the same weight.
     x = x.view_as(x).requires_grad_()
     weight = weight.view_as(weight).requires_grad_()
     bias.requires_grad_()

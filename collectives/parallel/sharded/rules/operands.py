@@ -1,4 +1,4 @@
-"""Helpers with which rules inspect their arguments."""
+"""Helpers for inspecting a rule's arguments."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from ..tensor import is_split, layout_of
 T = TypeVar("T")
 # The ``dim`` argument of a reduction.
 Dims = int | Sequence[int] | None
-# What a rule needs if all of its sharded operands are deferred views.
+# The requirement to report when all of a rule's sharded operands are deferred views.
 FULL_ROWS = "whole rows, but an earlier view or reshape has cut across the shards"
 
 
 def common_layout(operands: Sequence[object], shape: Sequence[int]) -> Layout:
-    """Combine the splits of the operands that fit a result of ``shape``. Earlier ones win."""
+    """Combine the operands' splits that match a result of ``shape``. Earlier operands win."""
     candidates = []
     for x in operands:
         if is_split(x):
@@ -37,15 +37,15 @@ def common_layout(operands: Sequence[object], shape: Sequence[int]) -> Layout:
 
 
 def require_split(x: Tensor) -> None:
-    """Pass the call on if ``x`` is a plain tensor or a deferred view."""
-    layout_of(x)  # This raises NoRuleError for both.
+    """Decline the call if ``x`` is a plain tensor or a deferred view."""
+    layout_of(x)  # Raises NoRuleError in both cases.
 
 
 def without_empty_shards(layout: Layout) -> Layout:
-    """Return a layout in which every rank has rows, for kernels that fail without any.
+    """Return a layout that gives every rank some rows, for kernels that fail on empty inputs.
 
-    A rule computes in this layout, and then moves its result back, so that the shards of the result
-    match those of the input. Only dimensions that have an empty shard are split anew.
+    The rule should compute in this layout and then move its result back, so that the result is
+    sharded like the input. Only dimensions that have an empty shard get a new split.
     """
     for dim, split in layout.splits.items():
         if 0 not in split.counts:
@@ -58,36 +58,36 @@ def without_empty_shards(layout: Layout) -> Layout:
 
 
 def fits(layout: Layout, shape: Sequence[int]) -> bool:
-    """Return whether ``shape`` has all rows of every dimension that ``layout`` shards."""
+    """Return whether ``shape`` has the full size in every dimension that ``layout`` shards."""
     return layout.matching(shape) is layout
 
 
 def is_sharded_along(x: Tensor, dim: int) -> bool:
-    """Return whether a layout describes ``x`` and shards its negative dimension ``dim``."""
+    """Return whether ``x`` is a split tensor that's sharded along ``dim`` (a negative index)."""
     return is_split(x) and dim in layout_of(x).splits
 
 
 def broadcast_shape(tensors: Sequence[Tensor]) -> torch.Size:
-    """Return the shape of an elementwise function of strided tensors."""
+    """Return the shape that the tensors broadcast to. They must all be strided."""
     are_strided = all(x.layout == torch.strided for x in tensors)
     require(are_strided, "operands that are not sparse")
     shapes = {x.shape for x in tensors if x.dim() > 0}
-    if len(shapes) == 1:  # This is the usual case, and torch.broadcast_shapes is slow.
+    if len(shapes) == 1:  # Fast path for the common case, since torch.broadcast_shapes is slow.
         return shapes.pop()
     shape: torch.Size = torch.broadcast_shapes(*shapes)
     return shape
 
 
 def localize_if_tensor(argument: T, layout: Layout) -> T:
-    """Return this rank's rows of a tensor, and any other argument unchanged."""
+    """Return this rank's rows if the argument is a tensor. Otherwise, return it unchanged."""
     if isinstance(argument, Tensor):
         return cast("T", localize(argument, layout))
     return argument
 
 
 def negative_dim(x: Tensor, dim: int) -> int:
-    """Normalize a ``dim`` argument that names one dimension."""
-    is_integer = hasattr(dim, "__index__")  # The dim of a named tensor may be a string.
+    """Convert a single ``dim`` argument to a negative index."""
+    is_integer = hasattr(dim, "__index__")  # For named tensors, dim may be a string.
     require(is_integer, "dimensions that are integers")
     ndim = x.dim()
     require(-ndim <= dim < ndim, "dimensions that the tensor has")
@@ -96,7 +96,7 @@ def negative_dim(x: Tensor, dim: int) -> int:
 
 
 def negative_dims(x: Tensor, dim: Dims) -> list[int]:
-    """Normalize a ``dim`` argument. As in reductions, None and () stand for all dimensions."""
+    """Convert ``dim`` to negative indices. As in reductions, ``None`` and ``()`` mean all dims."""
     all_dims = list(range(-x.dim(), 0))
     if dim is None:
         return all_dims
@@ -114,19 +114,19 @@ def channel_dim(x: Tensor) -> int:
 
 
 def spatial_dims(x: Tensor) -> range:
-    """Return the negative dimensions that follow ``C`` in a tensor of shape ``(N, C, ...)``."""
+    """Return the negative indices of the dimensions after ``C`` in an ``(N, C, ...)`` tensor."""
     return range(2 - x.dim(), 0)
 
 
 def require_only_spatial_splits(x: Tensor) -> None:
-    """Pass the call on if ``N`` or ``C`` of a tensor of shape ``(N, C, ...)`` is sharded."""
+    """Decline the call if an ``(N, C, ...)`` tensor is sharded along ``N`` or ``C``."""
     first_sharded_dim = min(layout_of(x).splits)
     is_spatial = first_sharded_dim in spatial_dims(x)
     require(is_spatial, "unsharded batch and channel dimensions")
 
 
 def is_channels_last(x: Tensor) -> bool:
-    """Return whether ``x`` has the channels-last format, which torch's kernels preserve."""
+    """Return whether ``x`` is in channels-last format, which PyTorch's kernels preserve."""
     ndim = x.dim()
     if ndim <= 3:
         return False

@@ -21,14 +21,15 @@ if TYPE_CHECKING:
 
 aten = torch.ops.aten
 
-# The keywords of operators that are no tensors, and do not change how the result is stored.
+# Keyword arguments that aren't tensors and don't affect how the result is stored.
 _SCALAR_KEYWORDS = frozenset({"alpha", "approximate", "rounding_mode", "value"})
 
 
-# The operator of logsigmoid returns a buffer that is not elementwise on every device.
+# logsigmoid needs a function rule because its operator also returns a buffer, which isn't
+# elementwise on every device.
 @function_rule(F.logsigmoid)
 def elementwise(func: Function, /, *args: Any, **kwargs: Any) -> Any:
-    """Apply an elementwise function, whose tensor arguments broadcast, to this rank's rows."""
+    """Apply an elementwise function to this rank's rows, broadcasting its tensor arguments."""
     arguments = (*args, *kwargs.values())
     tensors = [x for x in arguments if isinstance(x, Tensor)]
     shape = broadcast_shape(tensors)
@@ -49,7 +50,7 @@ def elementwise(func: Function, /, *args: Any, **kwargs: Any) -> Any:
 
 
 def _first_unbroadcast(tensors: Sequence[Tensor], shape: torch.Size) -> Tensor | None:
-    """Return the operand that determines the memory format of the result, as it does in torch."""
+    """Return the operand that determines the result's memory format, following PyTorch."""
     for x in tensors:
         if x.shape == shape and 0 not in x.stride():
             return x
@@ -58,14 +59,15 @@ def _first_unbroadcast(tensors: Sequence[Tensor], shape: torch.Size) -> Tensor |
 
 @operator_rule(PrivateAten.to_copy, aten.empty_like)
 def _to_meta(func: Operator, x: Tensor, **options: object) -> Tensor:
-    """Return a plain meta tensor. Some derivatives, such as that of ``sgn``, compute with these."""
+    """Return a plain meta tensor. Some derivative formulas use these, e.g. the one for ``sgn``."""
     device = options.get("device")
     require(device == torch.device("meta"), "the meta device")
     result: Tensor = func(geometry_of(x).meta(), **options)
     return result
 
 
-# The listed operators are elementwise, but lack the tag in some or all versions of torch.
+# The operators listed here are elementwise, but aren't tagged as pointwise in some or all PyTorch
+# versions.
 @operator_rule(
     OpCategory.POINTWISE,
     PrivateAten.to_copy,
@@ -145,15 +147,16 @@ def _pointwise(func: Operator, /, *args: Any, **kwargs: Any) -> Any:
 
 
 def _aligned_shards(args: Sequence[object], kwargs: Mapping[str, object]) -> list[object] | None:
-    """Replace each tensor by its shard if all have the shape and the layout of the first argument.
+    """Replace each tensor with its shard, if they all match the first one's shape and layout.
 
-    Nearly all calls are of this kind, in which nothing is broadcast, moved or gathered. For the
-    others, the result is ``None``.
+    This fast path covers nearly all calls, and doesn't have to broadcast, move or gather anything.
+    Returns ``None`` if it doesn't apply.
     """
     first = args[0]
     if not isinstance(first, ShardedTensor) or forward_ad_active():
         return None
-    is_expanded = 0 in first.stride()  # Another operand then determines the memory format.
+    # If the first operand is expanded, a different one determines the memory format.
+    is_expanded = 0 in first.stride()
     if is_expanded or transforms_active():
         return None
     if not kwargs.keys() <= _SCALAR_KEYWORDS:
@@ -176,7 +179,7 @@ def _aligned_shards(args: Sequence[object], kwargs: Mapping[str, object]) -> lis
 
 
 def _pointwise_in_place(func: Operator, x: Tensor, /, *args: object, **kwargs: object) -> Tensor:
-    """Bring the other operands to the layout of ``x``, and modify its shard."""
+    """Convert the other operands to ``x``'s layout, and modify ``x``'s shard in place."""
     layout = layout_of(x)
     has_tensor_keyword = any(isinstance(option, Tensor) for option in kwargs.values())
     require(not has_tensor_keyword, "its tensors as positional arguments")

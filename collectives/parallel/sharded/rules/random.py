@@ -1,4 +1,4 @@
-"""Rules for random numbers. The default generators of the ranks stay in the same state."""
+"""Rules for random operations. They keep the ranks' default generators in sync."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ aten = torch.ops.aten
 
 @function_rule(F.dropout)
 def _dropout(_: Function, x: Tensor, p: float, *, training: bool, inplace: bool) -> Tensor:
-    """Draw the mask of each shard separately, because dropout applies to large activations."""
+    """Sample a separate mask for each shard, since dropout is applied to large activations."""
     layout = layout_of(x)
-    # Otherwise, torch draws nothing, and its operators stay sharded.
+    # In the other cases, PyTorch doesn't sample a mask, and the operators it uses stay sharded.
     require(training, "training=True")
     require(0 < p < 1, "a probability between 0 and 1")
 
@@ -32,12 +32,12 @@ def _dropout(_: Function, x: Tensor, p: float, *, training: bool, inplace: bool)
 
 
 def _sample_mask(x: Tensor, layout: Layout, probability: float) -> Tensor:
-    """Return a sharded tensor like ``x``, whose elements are True with the given probability."""
+    """Return a boolean mask sharded like ``x``. Each element is True with ``probability``."""
     if x.is_cuda and is_capturing():
         # A seed from the host would give the same mask in every replay of a CUDA graph.
         full_mask = torch.empty(x.shape, dtype=torch.bool, device=x.device)
         full_mask.bernoulli_(probability)
-        return relayout(full_mask, layout).clone()  # The copy lets the other rows be freed.
+        return relayout(full_mask, layout).clone()  # Clone so that the other rows can be freed.
     generator = torch.Generator(x.device)
     generator.manual_seed(sample_local_seed(layout))
     local_shape = layout.local_shape(x.shape)
@@ -65,7 +65,7 @@ def _dropout_builtin(func: Function, x: Tensor, p: float, train: bool) -> Tensor
     aten.log_normal_,
 )
 def _fill_randomly(func: Operator, x: Tensor, *args: object, **kwargs: object) -> Tensor:
-    """Draw the numbers that one process would, and keep this rank's rows."""
+    """Generate the same random numbers as a single process would, and keep this rank's rows."""
     layout = layout_of(x)
     has_sharded_parameter = any(isinstance(arg, ShardedTensor) for arg in args)
     require(not has_sharded_parameter, "a distribution whose parameters are not sharded")
@@ -74,4 +74,4 @@ def _fill_randomly(func: Operator, x: Tensor, *args: object, **kwargs: object) -
     values = func(template, *args, **kwargs)
     if internals.written_arguments(func, (x, *args), kwargs):
         return x.copy_(values)
-    return relayout(values, layout).clone()  # The copy lets the other ranks' rows be freed.
+    return relayout(values, layout).clone()  # Clone so that the other ranks' rows can be freed.

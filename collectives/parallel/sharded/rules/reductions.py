@@ -23,7 +23,7 @@ from .operands import Dims, negative_dim, negative_dims, require_split
 
 aten = torch.ops.aten
 
-# It is called as reduce(x, dims, keepdim).
+# Called as reduce(x, dims, keepdim).
 _Reduction = Callable[[Tensor, list[int], bool], Tensor]
 
 
@@ -50,7 +50,7 @@ _Reduction = Callable[[Tensor, list[int], bool], Tensor]
     PrivateAten.log_softmax_backward_data,
 )
 def _reduce_locally(func: Operator, x: Tensor, /, *args: object, **kwargs: object) -> object:
-    """Use torch's kernel if no reduced dimension is sharded. This precedes the rules below."""
+    """Use PyTorch's kernel if no reduced dimension is sharded. Tried before the rules below."""
     if func.overloadpacket in _STATISTICS and x.is_floating_point():
         # For an empty shard, the kernel would warn that it has too few degrees of freedom.
         has_empty_shards = layout_of(x).has_empty_shards()
@@ -61,7 +61,8 @@ def _reduce_locally(func: Operator, x: Tensor, /, *args: object, **kwargs: objec
 # ---- sums ----------------------------------------------------------------------------------------
 
 
-# Above autograd, the gradient of a sum is sharded too. Below, it would have the full size.
+# We also register a function rule, because it keeps the sum's gradient sharded. With only the
+# operator rule, the gradient would be a full-size tensor.
 @function_rule(torch.sum, Tensor.sum)
 @operator_rule(aten.sum)
 def _sum(
@@ -91,7 +92,11 @@ def _mean(
 def sharded_sum(
     x: Tensor, dim: Dims = None, keepdim: bool = False, *, dtype: torch.dtype | None = None
 ) -> Tensor:
-    """Compute ``x.sum``. Function rules call this, because their calls skip other such rules."""
+    """Compute ``x.sum``.
+
+    Function rules have to call this directly, because calls made inside one function rule bypass
+    the others.
+    """
     dims = negative_dims(x, dim)
     total, dtype = _upcast_sum(torch.sum, x, dims, keepdim, dtype)
     return total.to(dtype)
@@ -100,7 +105,7 @@ def sharded_sum(
 def sharded_mean(
     x: Tensor, dim: Dims = None, keepdim: bool = False, *, dtype: torch.dtype | None = None
 ) -> Tensor:
-    """Compute ``x.mean`` in the way of :func:`sharded_sum`."""
+    """Compute ``x.mean``. See :func:`sharded_sum`."""
     dims = negative_dims(x, dim)
     total, dtype = _upcast_sum(torch.mean, x, dims, keepdim, dtype)
     mean = total / _reduced_count(x, dims)
@@ -110,10 +115,10 @@ def sharded_mean(
 def _upcast_sum(
     func: Function, x: Tensor, dims: list[int], keepdim: bool, dtype: torch.dtype | None
 ) -> tuple[Tensor, torch.dtype]:
-    """Return a sum in at least float32, and the dtype to which ``func`` would round it."""
+    """Return the sum in at least float32, along with the dtype that ``func`` would return."""
     layout = layout_of(x)
     local = localize(x, layout)
-    # Reducing one element gives the dtype that follows from dtype= and from autocast.
+    # Reduce a single element to find the result dtype, taking dtype= and autocast into account.
     element = local.new_zeros(1)
     result_dtype = func(element, dtype=dtype).dtype
     require(result_dtype != torch.bool, "a dtype other than bool")
@@ -129,7 +134,7 @@ def _upcast_sum(
 
 
 def _reduced_count(x: Tensor, dims: list[int]) -> int:
-    """Return the number of elements that are reduced to each element of the result."""
+    """Return the number of input elements that are reduced into each output element."""
     return math.prod(x.shape[dim] for dim in dims)
 
 
@@ -152,7 +157,7 @@ def _count_nonzero(_: Operator, x: Tensor, dim: Dims = None) -> Tensor:
 
 
 class _Statistic(NamedTuple):
-    """What a variant of ``var`` returns."""
+    """Describes what one of the variants of ``var`` returns."""
 
     takes_root: bool
     returns_mean: bool
@@ -198,15 +203,15 @@ def _variance(
     return result, mean.to(x.dtype, copy=True)
 
 
-# ---- reductions that can be applied to their own results -----------------------------------------
+# ---- two-stage reductions ------------------------------------------------------------------------
 
 
 def _reduce_in_two_stages(reduce: _Reduction, x: Tensor, dim: Dims, keepdim: bool) -> Tensor:
     """Apply an associative reduction to each shard, and then to the ranks' results.
 
-    For the maximum of ``[3, 1 | 4 | ]`` on three ranks, the first step gives ``[3 | 4 | ]``. This
-    small tensor is gathered and reduced again. A rank without rows contributes nothing, because
-    most reductions have no identity.
+    For example, when taking the maximum of ``[3, 1 | 4 | ]`` on three ranks, the first stage gives
+    ``[3 | 4 | ]``. We gather that small tensor and reduce it again. A rank with no rows doesn't
+    contribute a value, because most reductions have no identity element.
     """
     layout = layout_of(x)
     dims = negative_dims(x, dim)
@@ -224,7 +229,7 @@ def _reduce_in_two_stages(reduce: _Reduction, x: Tensor, dim: Dims, keepdim: boo
 
 
 def _reduce_shard(reduce: _Reduction, local: Tensor, dims: list[int]) -> Tensor:
-    """Reduce each of ``dims`` to one row, unless it has none."""
+    """Reduce each of ``dims`` to size 1, except that empty dimensions stay empty."""
     if local.numel() > 0:
         return reduce(local, dims, True)
     shape = list(local.shape)
@@ -259,7 +264,7 @@ def _extremum(func: Operator, x: Tensor, dim: Dims = None, keepdim: bool = False
 
 @operator_rule(aten.max, aten.min)
 def _overall_extremum(func: Operator, x: Tensor, *args: object) -> Tensor:
-    """Reduce all elements. Along one sharded dimension, ``indexing`` has a function rule."""
+    """Reduce all elements. ``indexing`` has the function rule for reducing one sharded dim."""
     require(not args, "a dim that is not sharded")
     reduce = _EXTREMA[func.overloadpacket]
     return _reduce_in_two_stages(reduce, x, dim=None, keepdim=False)
@@ -267,7 +272,7 @@ def _overall_extremum(func: Operator, x: Tensor, *args: object) -> Tensor:
 
 @operator_rule(aten.any, aten.all)
 def _any_or_all(func: Operator, x: Tensor, dim: Dims = None, keepdim: bool = False) -> Tensor:
-    # Unlike in other reductions, an empty list of dimensions reduces nothing here.
+    # Unlike other reductions, any and all don't reduce anything if the list of dims is empty.
     if func.overloadpacket is aten.any:
         return _reduce_in_two_stages(torch.any, x, dim, keepdim)
     return _reduce_in_two_stages(torch.all, x, dim, keepdim)
@@ -290,7 +295,9 @@ def _vector_norm(
     *,
     dtype: torch.dtype | None = None,
 ) -> Tensor:
-    require(order != 0, "an order other than 0")  # A count of counts would not be their sum.
+    # Order 0 counts nonzeros, so the second stage would count the ranks' results instead of summing
+    # them.
+    require(order != 0, "an order other than 0")
     require(x.is_floating_point() or x.is_complex(), "a floating-point or complex tensor")
 
     def norm(y: Tensor, dims: list[int], keepdim: bool) -> Tensor:
@@ -309,11 +316,11 @@ def _vector_norm(
 def _position_of_extremum(
     func: Operator, x: Tensor, dim: int | None = None, keepdim: bool = False
 ) -> Tensor:
-    """Return the first position, as torch does, even if a later one has an earlier owner.
+    """Return the position of the first extremum, like PyTorch, no matter which rank owns it.
 
-    A rank that has the overall extremum proposes its global position, and the others propose the
-    size of the dimension. For ``argmax`` of ``[3, 1 | 2, 7 | 7, 0]``, the three ranks propose 6, 3
-    and 4. The smallest proposal is the result.
+    Each rank that has the global extremum proposes its global position, and the other ranks propose
+    the dimension's size. The smallest proposal wins. For example, for the ``argmax`` of
+    ``[3, 1 | 2, 7 | 7, 0]``, the three ranks propose 6, 3 and 4.
     """
     layout = layout_of(x)
     require(x.numel() > 0, "a tensor that is not empty")
@@ -337,7 +344,7 @@ def _position_of_extremum(
     if split.count > 0:
         local_position = func(local, dim, True)
         value = local.gather(dim, local_position)
-        has_extremum = (value == extremum) | value.isnan()  # In torch, NaN beats all numbers.
+        has_extremum = (value == extremum) | value.isnan()  # PyTorch treats NaN as the extremum.
         global_position = _global_rows(local_position, split)
         proposal = global_position.where(has_extremum, proposal)
     rank_count = len(split.counts)
@@ -348,10 +355,11 @@ def _position_of_extremum(
 
 
 def _global_rows(local_rows: Tensor, split: Split) -> Tensor:
-    """Convert indices into this rank's shard to indices into the whole dimension.
+    """Convert indices into this rank's shard to global indices.
 
-    If a rank has rows 2, 3, 8 and 9, its runs end at 2 and 4 in the shard, and at 4 and 10 in the
-    tensor. Their offsets are 2 and 6. Local row 3 is in the second run, so it is row 9.
+    For example, if a rank has rows 2, 3, 8 and 9, its runs end at 2 and 4 in the shard, and at 4
+    and 10 in the full tensor, so their offsets are 2 and 6. Local row 3 is in the second run, which
+    makes it global row 9.
     """
     is_local = split.is_local
     local_ends = split.lengths[is_local].cumsum()
@@ -363,7 +371,7 @@ def _global_rows(local_rows: Tensor, split: Split) -> Tensor:
     return local_rows.add(offsets[runs])
 
 
-# ---- others --------------------------------------------------------------------------------------
+# ---- other reductions ----------------------------------------------------------------------------
 
 
 @operator_rule(aten.equal)
@@ -396,7 +404,7 @@ def _unique(
     return_inverse: bool = False,
     return_counts: bool = False,
 ) -> object:
-    """Gather the distinct values of each shard, and remove the duplicates among them."""
+    """Gather each shard's unique values, and then remove duplicates across shards."""
     layout = layout_of(x)
     require(not return_inverse, "return_inverse=False")
     require(not return_counts, "return_counts=False")
@@ -414,5 +422,5 @@ def _unique(
     PrivateAten.log_softmax_backward_data,
 )
 def _decompose(func: Operator, /, *args: object) -> object:
-    """Express a softmax along a sharded dimension by elementwise operations and reductions."""
+    """Decompose a softmax along a sharded dimension into elementwise operations and reductions."""
     return internals.decomposition(func)(*args)

@@ -1,7 +1,8 @@
-"""Finds the splits with which every element of a reshaped tensor keeps its owner.
+"""Finds splits for a reshaped tensor that let every element stay on the same rank.
 
-In row-major order, the owners of a tensor's elements form a pattern that repeats. If two ranks
-share the last dimension of a ``(3, 4)`` tensor, the pattern is ``0011``, and its *period* is 4::
+In row-major order, the owners of a tensor's elements form a repeating pattern. For example, if the
+last dimension of a ``(3, 4)`` tensor is sharded across two ranks, the pattern is ``0011`` and its
+*period* is 4::
 
     shape        owners of the elements    split
     (3, 4)       0011 0011 0011            dimension -1 as 0011
@@ -9,7 +10,7 @@ share the last dimension of a ``(3, 4)`` tensor, the pattern is ``0011``, and it
     (3, 2, 2)    00 11  00 11  00 11       dimension -2 as 01
     (4, 3)       001 100 110 011           none: no single index determines the owner
 
-Without a split, the reshape becomes a deferred view.
+If no suitable split exists, the reshape becomes a deferred view.
 """
 
 from __future__ import annotations
@@ -32,13 +33,14 @@ def reshape_splits(
     *,
     has_gaps: bool = False,
 ) -> dict[int, Split]:
-    """Return the splits of the reshaped tensor, or pass the call on if there are none.
+    """Return the splits for the reshaped tensor, or decline the call if no suitable ones exist.
 
     Args:
-        splits: The sharded dimensions of the tensor.
-        old_shape: Its shape.
-        new_shape: Its shape afterward.
-        has_gaps: Whether the shards have gaps in memory, so that rows must stay as they are.
+        splits: The tensor's current splits, keyed by dimension.
+        old_shape: The shape before reshaping.
+        new_shape: The shape after reshaping.
+        has_gaps: Whether the shards have gaps in memory. If so, sharded dimensions can't be
+            reshaped.
 
     Example:
         >>> from collectives.topology._group import group_along
@@ -48,7 +50,7 @@ def reshape_splits(
         ([-2], [0, 1, 0, 1, 0, 1])
     """
     require(math.prod(new_shape) > 0, "a tensor that is not empty")
-    # A dimension survives if the new shape has one with the same size and period.
+    # A dimension is unaffected if the new shape has one with the same size and period.
     new_dims = {}
     for dim in range(-len(new_shape), 0):
         size = new_shape[dim]
@@ -63,22 +65,23 @@ def reshape_splits(
         if same_dim is not None:
             found[same_dim].append(split)
             continue
-        # Spreading a single row over other dimensions would leave all later work to its owner.
+        # If we reshaped a single row into other dimensions, its owner would end up doing all the
+        # work from then on.
         require(split.size > 1, "more than one row in a sharded dimension that it reshapes")
         require(not has_gaps, "a tensor that is not a slice with a step")
-        for factor in split.factors():  # Each mesh axis may end up in another dimension.
+        for factor in split.factors():  # Each mesh axis may end up sharding a different dimension.
             new_dim, new_split = _find_dimension(factor, period, new_shape)
             found[new_dim].append(new_split)
     return {dim: _combine(parts) for dim, parts in found.items()}
 
 
 def _period(shape: Sequence[int], dim: int) -> int:
-    """Return the number of elements after which the index of ``dim`` starts again."""
+    """Return the number of elements after which the index along ``dim`` wraps back to zero."""
     return math.prod(shape[dim:])
 
 
 def _combine(splits: Sequence[Split]) -> Split:
-    """Return the split of a dimension that each of ``splits`` shards along other mesh axes."""
+    """Combine splits that shard the same dimension along different mesh axes."""
     if len(splits) == 1:
         return splits[0]
     factors = []
@@ -90,18 +93,21 @@ def _combine(splits: Sequence[Split]) -> Split:
 def _find_dimension(split: Split, period: int, shape: Sequence[int]) -> tuple[int, Split]:
     """Find the dimension of ``shape`` whose index alone determines the owner of an element.
 
-    For the pattern ``0011`` and the shape ``(3, 2, 2)``, the last dimension has a period of 2. It
-    does not fit, because repeating ``00`` does not give the pattern. The next one has a period of
-    4 and rows of 2 elements, and the owner changes only between these rows.
+    For example, take the pattern ``0011`` and the shape ``(3, 2, 2)``. The last dimension has a
+    period of 2, so it doesn't work: repeating ``00`` doesn't reproduce the pattern. The middle
+    dimension works, because it has a period of 4 and rows of 2 elements, and the owner only changes
+    between rows.
     """
     old_row_size = period // split.size
     for dim in reversed(range(-len(shape), 0)):
         new_period = _period(shape, dim)
         if new_period <= old_row_size:
-            continue  # If one rank owns all rows, a dimension inside of a row would fit too.
+            # Skip dimensions that lie within an old row. They would also match if one rank owned
+            # all the rows.
+            continue
         new_row_size = new_period // shape[dim]
 
-        # These splits assign single elements, up to where both periods end together.
+        # Expand the split to individual elements, over a length that's a multiple of both periods.
         length = math.lcm(period, new_period)
         old_repeats = length // period
         new_repeats = length // new_period

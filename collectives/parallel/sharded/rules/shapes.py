@@ -1,4 +1,4 @@
-"""Rules that create or rearrange tensors. Rows keep their owners, so nothing is sent."""
+"""Rules that create or rearrange tensors. Rows stay on their ranks, so nothing is sent."""
 
 from __future__ import annotations
 
@@ -31,12 +31,15 @@ aten = torch.ops.aten
 
 @operator_rule(aten.new_empty, aten.new_zeros, aten.new_ones, aten.new_full, aten.new_empty_strided)
 def _new(func: Operator, x: Tensor, shape: list[int], *args: Any, **kwargs: Any) -> Tensor:
-    """Shard a new tensor that resembles ``x``. Backward formulas create gradients this way."""
+    """Create a tensor, sharding it if its shape resembles ``x``'s.
+
+    This matters because backward formulas use these operators to create gradients.
+    """
     contents = contents_of(x)
     layout = contents.layout.matching(shape)
     kwargs["dtype"] = kwargs.get("dtype") or x.dtype
     has_same_ndim = len(shape) == x.dim()
-    has_same_rows = bool(layout.splits)  # At least one sharded dimension has kept its size.
+    has_same_rows = bool(layout.splits)  # At least one sharded dimension has the same size.
     is_similar = is_split(x) and has_same_ndim and has_same_rows
     is_strided = kwargs.get("layout") in (None, torch.strided)
     if not is_similar or not is_strided:
@@ -45,7 +48,7 @@ def _new(func: Operator, x: Tensor, shape: list[int], *args: Any, **kwargs: Any)
 
     local_shape = layout.local_shape(shape)
     if func is aten.new_empty_strided.default:
-        # The strides are those of the full tensor. A shard can only follow their order.
+        # The strides are for the full tensor, so the shard can only match their order.
         (strides,) = args
         meta = torch.empty_strided(shape, strides, device="meta")
         order = order_of(meta)
@@ -57,9 +60,10 @@ def _new(func: Operator, x: Tensor, shape: list[int], *args: Any, **kwargs: Any)
 
 @operator_rule(aten.cat)
 def _cat(func: Operator, tensors: list[Tensor], dim: int = 0) -> Tensor:
-    """Concatenate each rank's rows. Along a sharded dimension, it gets runs of every tensor.
+    """Concatenate each rank's rows locally.
 
-    On two ranks, ``[a | b]`` and ``[c | d]`` give ``[a | b | c | d]``, with the owners 0, 1, 0, 1.
+    Along a sharded dimension, each rank ends up with runs from every input. For example, on two
+    ranks, ``[a | b]`` and ``[c | d]`` give ``[a | b | c | d]``, with owners 0, 1, 0, 1.
     """
     ignored = [x for x in tensors if _is_ignored_by_cat(x)]
     tensors = [x for x in tensors if not _is_ignored_by_cat(x)]
@@ -102,12 +106,15 @@ def _chunks_along_sharded_dim(
 
 
 def _is_ignored_by_cat(x: Tensor) -> bool:
-    """An empty vector, such as a new key-value cache, only affects the dtype of the result."""
+    """Return whether ``x`` is a plain empty vector, such as a new key-value cache.
+
+    In ``cat``, these only affect the result's dtype.
+    """
     return x.shape == (0,) and not is_split(x)
 
 
 def _split_within(group: Group, x: Tensor, dim: int) -> Split:
-    """Return the split of ``x`` if ``group`` already shares its rows, or else an even one."""
+    """Return ``x``'s split if it's already sharded across ``group``, or else an even split."""
     if is_sharded_along(x, dim):
         split = layout_of(x).splits[dim]
         if split.group == group:
@@ -125,10 +132,13 @@ def _stack(_: Operator, tensors: list[Tensor], dim: int = 0) -> Tensor:
 
 @operator_rule(aten.roll)
 def _roll(_: Operator, x: Tensor, shifts: list[int], dims: list[int] | None = None) -> Tensor:
-    """Swap the two ends. Rolling 10 rows by 3 gives the rows 7 to 9, followed by 0 to 6."""
+    """Cut the tensor in two and swap the pieces.
+
+    For example, rolling 10 rows by 3 gives rows 7 to 9, followed by rows 0 to 6.
+    """
     require_split(x)
     dims = dims or []
-    require(dims, "a dims argument")  # Without one, torch rolls the flattened tensor.
+    require(dims, "a dims argument")  # Without dims, PyTorch rolls the flattened tensor.
     require(len(dims) == len(shifts), "one shift for each of its dims")
     require(x.numel() > 0, "a tensor that is not empty")
     for shift, dim in zip(shifts, dims, strict=True):
@@ -140,10 +150,10 @@ def _roll(_: Operator, x: Tensor, shifts: list[int], dims: list[int] | None = No
 
 @operator_rule(aten.flip)
 def _flip(func: Operator, x: Tensor, dims: list[int]) -> Tensor:
-    """Flip each shard, and reverse the order of the owners."""
+    """Flip each shard and reverse the order of the owners."""
     layout = layout_of(x)
     flipped_dims = []
-    if dims:  # Unlike a reduction, flip does not take an empty list for all dimensions.
+    if dims:  # Unlike in reductions, an empty list doesn't mean all dimensions here.
         flipped_dims = negative_dims(x, dims)
     old_splits = layout.only(flipped_dims).splits
     new_splits = {}
@@ -158,7 +168,7 @@ def _flip(func: Operator, x: Tensor, dims: list[int]) -> Tensor:
 
 @operator_rule(aten.repeat)
 def _repeat(func: Operator, x: Tensor, repeats: list[int]) -> Tensor:
-    """Repeat each shard, and the sequence of the owners."""
+    """Repeat each shard, and repeat the pattern of owners to match."""
     layout = layout_of(x)
     require(len(repeats) >= x.dim(), "a number of repeats for every dimension")
     splits = {}

@@ -1,4 +1,4 @@
-"""Rules for convolution, pooling and padding, which need rows of their neighbors."""
+"""Rules for convolution, pooling and padding, which need rows from neighboring shards."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from .reductions import sharded_mean
 from .tiles import apply_to_tile, option_at, output_layout, rows_by_rank, shifted, slide
 from .windows import PaddedWindow, Padding, TransposedWindow, Window
 
-# An option such as ``stride``: one value for all spatial dimensions, or one for each.
+# An option such as ``stride``, with either one value for all spatial dimensions or one for each.
 _Sizes = int | Sequence[int]
 
 
@@ -52,10 +52,12 @@ def _convolution(
         padding = _per_dim(padding, ndim)
     windows = _convolution_windows(kernel_size, strides, padding, dilations)
 
-    # Along a sharded dimension, the tile includes the padding.
+    # Along sharded dimensions, the tile already includes the padding.
     sharded_dims = layout_of(x).splits
     widths = []
-    extra_widths: list[int] = []  # For F.pad. An even kernel with "same" pads more at the end.
+    # Extra padding to apply with F.pad. With padding="same", an even-sized kernel needs more
+    # padding at the end than at the start.
+    extra_widths: list[int] = []
     for dim, window in windows.items():
         if dim in sharded_dims:
             widths.append(0)
@@ -89,7 +91,7 @@ def _convolution_windows(
     padding: tuple[int, ...] | str,
     dilation: tuple[int, ...],
 ) -> Mapping[int, PaddedWindow]:
-    """Return the window along each spatial dimension. torch gets to reject invalid options."""
+    """Return the window for each spatial dimension. Invalid options are left to PyTorch."""
     ndim = len(kernel_size)
     if padding == "valid":
         padding = (0,) * ndim
@@ -151,7 +153,7 @@ def _transposed_convolution(
 
 
 class _Pooling(NamedTuple):
-    """A kind of pooling, with its functions for a given kernel and for a given output size."""
+    """A type of pooling, with its fixed-kernel and adaptive functions."""
 
     fixed: Function
     adaptive: Function
@@ -192,7 +194,7 @@ def _max_pool_window(
     ceil_mode: bool = False,
     return_indices: bool = False,
 ) -> Window:
-    """Return the window along ``dim``. The other arguments are those of ``max_pool2d``."""
+    """Return the window along ``dim``. The other arguments are the same as for ``max_pool2d``."""
     width = option_at(padding, dim)
     return Window(
         extent=_extent(kernel_size, dilation, dim),
@@ -212,7 +214,7 @@ def _avg_pool_window(
     count_include_pad: bool = True,
     divisor_override: int | None = None,
 ) -> Window:
-    """Return the window along ``dim``. The other arguments are those of ``avg_pool2d``."""
+    """Return the window along ``dim``. The other arguments are the same as for ``avg_pool2d``."""
     return _max_pool_window(dim, kernel_size, stride, padding, ceil_mode=ceil_mode)
 
 
@@ -225,7 +227,7 @@ def _adaptive_pool(
     leading_count = x.dim() - pooling.ndim
     require(leading_count in (1, 2), "channels and at most one batch dimension")
     require(not return_indices, "return_indices=False")
-    # Pooling one element gives the dtype that follows from autocast.
+    # Pool a single element to find the result dtype under autocast.
     element_shape = [1] * x.dim()
     element = torch.zeros(element_shape, dtype=x.dtype, device=x.device)
     dtype = func(element, 1).dtype
@@ -239,7 +241,8 @@ def _adaptive_pool(
     kernel_size = []
     for dim, size in sizes.items():
         require(size, "a positive output size for every dimension")
-        # Otherwise, the windows differ in size, which no fixed kernel can express.
+        # Unless the output size divides the input size, the windows vary in size and we can't use a
+        # fixed kernel.
         input_size = x.shape[dim]
         require(input_size % size == 0, "an output size that divides the input size")
         kernel_size.append(input_size // size)
@@ -258,7 +261,7 @@ def _global_pool(x: Tensor, dims: range, *, is_max: bool) -> Tensor:
     return x
 
 
-# ---- moving pixels to and from the channels ------------------------------------------------------
+# ---- pixel shuffle and unshuffle -----------------------------------------------------------------
 
 
 @function_rule(F.pixel_shuffle)
@@ -293,7 +296,8 @@ def _pad(func: Function, x: Tensor, pad: Sequence[int], **options: object) -> Te
         pad_tile = partial(func, pad=pad, **options)
         return slide(pad_tile, x, paddings)
 
-    # Tiles wrap around, so fetching them pads the sharded dimensions. torch pads the others.
+    # The tiles wrap around, so fetching them already pads the sharded dimensions. PyTorch pads the
+    # rest.
     output_sizes = {}
     for dim, padding in paddings.items():
         size = x.shape[dim]
@@ -313,6 +317,6 @@ def _pad(func: Function, x: Tensor, pad: Sequence[int], **options: object) -> Te
 
 
 def _pad_index_of(dim: int) -> slice:
-    """Return where ``pad``, which starts at the last dimension, has the two widths of ``dim``."""
+    """Return the slice of ``pad`` with ``dim``'s two widths. ``pad`` starts at the last dim."""
     start = 2 * (-1 - dim)
     return slice(start, start + 2)

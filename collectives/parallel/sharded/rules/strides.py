@@ -1,8 +1,8 @@
-"""Translates the arguments of ``as_strided``, which address the memory of a single process.
+"""Translates ``as_strided`` arguments, which refer to the single-process memory layout.
 
-No rank has that memory. Reading such a view gathers a dense copy of its base, which lacks the gaps
-that the base may have and the memory around it. All numbers here count bytes, because a view can
-have another dtype than its base.
+No rank actually has that memory. To read one of these views, we gather a dense copy of its base,
+which doesn't include any gaps in the base or the memory around it. All calculations here are in
+bytes, because a view's dtype can differ from its base's.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 class _MemoryDim(NamedTuple):
-    """A dimension of the base, with its strides in a single process and in the dense copy."""
+    """One of the base's dimensions, with its stride in a single process and in the dense copy."""
 
     size: int
     stride: int
@@ -29,12 +29,13 @@ def in_dense_copy(view: Geometry, base: Geometry) -> Geometry | None:
     """Return the geometry that selects the elements of ``view`` from a dense copy of ``base``.
 
     Returns:
-        None if the view has elements that the base lacks, or if they are unevenly spaced in the
-        copy.
+        The geometry, or ``None`` if the view includes elements outside the base or its elements
+        aren't evenly spaced in the copy.
 
     Example:
-        The base is ``torch.empty(4, 10)[:, 2:6]``. Its diagonal has a stride of 11, which becomes
-        5 in the copy. Six consecutive elements would include two of the gap.
+        Here the base is ``torch.empty(4, 10)[:, 2:6]``. Its diagonal has a stride of 11, which
+        becomes 5 in the copy. A view of six consecutive elements isn't possible, because two of
+        them would fall in the gap.
 
         >>> from collectives.parallel.sharded.tensor import Geometry
         >>> base = Geometry(shape=(4, 4), stride=(10, 1), offset=2, dtype=torch.float32)
@@ -54,15 +55,16 @@ def in_dense_copy(view: Geometry, base: Geometry) -> Geometry | None:
     start = view_address - base_address
     first = _index_at(start, dims)
 
-    # Each dimension of the view moves the index in the base by a constant step. For the diagonal of
-    # the example, that is one row and one column, which is [1, 4] because a column has 4 bytes.
+    # Moving along one of the view's dimensions changes the index into the base by a fixed step. For
+    # the diagonal in the example, the step is one row and one column, or [1, 4], since each column
+    # is 4 bytes wide.
     steps = []
     for stride in view.stride:
         second_address = start + stride * itemsize
         second = _index_at(second_address, dims)
         steps.append(second - first)
 
-    # The bytes of an element count as one more dimension, because the base must have all of them.
+    # Treat an element's bytes as an extra dimension, since they must all lie within the base.
     byte_step = _index_at(start + 1, dims) - first
     all_steps = [*steps, byte_step]
     all_sizes = [*view.shape, itemsize]
@@ -78,7 +80,7 @@ def in_dense_copy(view: Geometry, base: Geometry) -> Geometry | None:
     new_strides = []
     for step in steps:
         distance = distance_in_copy(step)
-        # The step of a dimension with one element is never taken, and may be negative.
+        # A dimension of size 1 may have a negative step, but that step is never taken.
         new_strides.append(max(distance, 0))
     new_offset = distance_in_copy(first)
     return view._replace(stride=tuple(new_strides), offset=new_offset)
@@ -101,10 +103,10 @@ def _stays_in_base(
 
 
 def _memory_dims(base: Geometry) -> list[_MemoryDim]:
-    """Return the dimensions from the outermost, and merge those that have no gap between them.
+    """Return the dimensions from outermost to innermost, merging any with no gap between them.
 
-    ``torch.empty(4, 10)[:, 2:6]`` has two: 4 rows that are 40 bytes apart, or 16 in the copy, and
-    the 16 consecutive bytes of a row.
+    For example, ``torch.empty(4, 10)[:, 2:6]`` has two. The outer one has 4 rows that are 40 bytes
+    apart (16 in the copy), and the inner one has the 16 consecutive bytes in each row.
     """
     itemsize = base.dtype.itemsize
     dense_copy = torch.empty_like(base.meta())
@@ -114,7 +116,7 @@ def _memory_dims(base: Geometry) -> list[_MemoryDim]:
     bytes_of_element = _MemoryDim(size=itemsize, stride=1, dense_stride=1)
     dims = [bytes_of_element]
     for stride, dense_stride, size in innermost_first:
-        if size == 1 or stride == 0:  # All of its indices have the same address.
+        if size == 1 or stride == 0:  # Every index along this dimension has the same address.
             continue
         outer = _MemoryDim(size, stride=stride * itemsize, dense_stride=dense_stride * itemsize)
         inner = dims[-1]
@@ -130,7 +132,7 @@ def _memory_dims(base: Geometry) -> list[_MemoryDim]:
 
 
 def _index_at(address: int, dims: list[_MemoryDim]) -> Integers:
-    """Return the index of a byte. It is out of bounds if the base does not have that byte."""
+    """Convert a byte address to an index, which is out of bounds if the byte isn't in the base."""
     index = []
     for dim in dims:
         position, address = divmod(address, dim.stride)

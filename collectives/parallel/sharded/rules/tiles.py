@@ -1,4 +1,4 @@
-"""Runs an operation on overlapping tiles of a sharded tensor. ``windows`` has worked examples."""
+"""Runs an operation on overlapping tiles of a sharded tensor. See ``windows`` for examples."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-# With these, each output row depends only on the input row that has the same index.
+# With these stencils, each output row only depends on the input row with the same index.
 _IDENTITIES = (
     Window(extent=1, stride=1),
     PaddedWindow(extent=1, stride=1, before=0, after=0),
@@ -31,12 +31,12 @@ _IDENTITIES = (
 
 
 class _Tiling(NamedTuple):
-    """How this rank applies a stencil along one dimension.
+    """Describes how this rank applies a stencil along one dimension.
 
     Attributes:
-        source: The split in which the ranks hold the input.
-        halo: Turns this rank's shard into its tile.
-        kept_rows: This rank's rows among those that the function computes from the tile.
+        source: The split that the input must have.
+        halo: How to build this rank's tile from its shard.
+        kept_rows: The rows of the tile's output that belong to this rank.
         output: The split of the result.
     """
 
@@ -55,9 +55,9 @@ def slide(
     """Apply a translation-equivariant function to overlapping tiles, and crop the overlap.
 
     Args:
-        function: It is called as ``function(tile, *parameters)``.
+        function: Called as ``function(tile, *parameters)``.
         x: The sharded input.
-        stencils: The geometry of the function along each dimension that may be sharded.
+        stencils: The function's geometry along each dimension that may be sharded.
         parameters: The weight and the bias, if the function has them.
     """
     layout = layout_of(x)
@@ -70,8 +70,9 @@ def slide(
     for dim, split in sorted(layout.splits.items()):
         stencil = stencils[dim]
         if stencil in _IDENTITIES and not layout.has_empty_shards():
-            continue  # Independent rows can keep their owners.
-        # torch accepts a tensor in place of an integer, which a cache must not keep.
+            continue  # The rows are independent, so they can stay where they are.
+        # PyTorch accepts tensors in place of integers. Convert them so they don't end up in the
+        # cache.
         integers = map(operator.index, stencil)
         stencil = type(stencil)(*integers)
         tiling = _plan_tiling(stencil, dim, split.group, split.size)
@@ -97,13 +98,13 @@ def slide(
     return assemble(y, output, like)
 
 
-# Stencils are tuples, so those of different classes can be equal.
+# Stencils are tuples, so different stencil classes can compare equal unless we set typed=True.
 @lru_cache(maxsize=1024, typed=True)
 def _plan_tiling(stencil: Stencil, dim: int, group: Group, size: int) -> _Tiling:
-    """Divide the output evenly, and find the input rows that each rank needs for its shard.
+    """Split the output evenly, and find the input rows that each rank needs for its shard.
 
-    In the example of ``Window``, the second of two ranks has the output rows 3 to 5. Its tile gives
-    the output from row 2 on, so it keeps the rows 1 to 3 of that.
+    In the example in ``Window``, the second of two ranks owns output rows 3 to 5. Its tile's output
+    starts at global row 2, so it keeps rows 1 to 3 of that output.
     """
     source = Split.even(group, size)
     output_size = stencil.output_size(size)
@@ -125,10 +126,10 @@ def apply_to_tile(
     """Apply a function to this rank's tile.
 
     Args:
-        function: Maps the tile to the result.
+        function: Computes the result from the tile.
         x: The sharded input.
-        tiles: For each dimension, the input rows of each rank.
-        wraps: Whether rows outside of the tensor wrap around.
+        tiles: The input rows that each rank needs, keyed by dimension.
+        wraps: Whether out-of-bounds rows wrap around.
     """
     source = layout_of(x)
     halos = []
@@ -145,7 +146,7 @@ def apply_to_tile(
 
 
 def output_layout(layout: Layout, sizes: Mapping[int, int]) -> Layout:
-    """Return the layout of a result that has ``sizes`` in some of the sharded dimensions."""
+    """Return the layout for a result where some sharded dimensions have the new ``sizes``."""
     splits = {}
     for dim, size in sizes.items():
         group = layout.splits[dim].group
@@ -154,26 +155,26 @@ def output_layout(layout: Layout, sizes: Mapping[int, int]) -> Layout:
 
 
 def _output_split(group: Group, size: int) -> Split:
-    """Give each rank one run. Tensors of equal size are then aligned, as skip connections need."""
-    # An output with fewer rows than ranks is tiny, so every rank computes all of it.
+    """Give each rank one run, so that tensors of the same size line up for skip connections."""
+    # An output with fewer rows than ranks is tiny, so we let every rank compute all of it.
     rank_count = len(group.ranks)
     require(size >= rank_count, "an output with at least as many rows as ranks")
     return Split.even(group, size)
 
 
 def rows_by_rank(split: Split) -> list[range]:
-    """Return the rows of each rank, for a split in which each has exactly one run."""
+    """Return each rank's rows. Every rank must have exactly one run in ``split``."""
     positions = range(len(split.counts))
     return [split.ranges(position)[0] for position in positions]
 
 
 def shifted(rows: range, offset: int) -> range:
-    """Add ``offset`` to each of the consecutive ``rows``."""
+    """Shift a range of consecutive rows by ``offset``."""
     return range(rows.start + offset, rows.stop + offset)
 
 
 def first_channels_last(*tensors: Tensor | None) -> Tensor | None:
-    """Return the first tensor in the channels-last format, which the result then has too."""
+    """Return the first channels-last tensor, if any. The result should use the same format."""
     for x in tensors:
         if x is not None and is_channels_last(x):
             return x

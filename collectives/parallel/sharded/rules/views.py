@@ -1,7 +1,7 @@
-"""Rules for views. They never communicate, and they alias their base as in one process.
+"""Rules for views. Views never communicate, and alias their base as in a single process.
 
-If a layout describes a view, it holds a view of the shard. Otherwise, it is *deferred*: it holds
-the shard of its base, and the operation is applied when the view is read. See ``Contents``.
+If a layout can describe the view, we store a view of the shard. Otherwise, the view is *deferred*:
+we store its base's shard and apply the operation when the view is read. See ``Contents``.
 """
 
 from __future__ import annotations
@@ -39,13 +39,13 @@ aten = torch.ops.aten
 
 
 class _ViewCall(NamedTuple):
-    """A call of a view operator.
+    """A call to a view operator.
 
     Attributes:
         func: The operator.
         x: The sharded tensor that it is applied to.
         args: The other positional arguments.
-        result: The geometry of the view in a single process.
+        result: The geometry that the view would have in a single process.
     """
 
     func: Operator
@@ -54,7 +54,7 @@ class _ViewCall(NamedTuple):
     result: Geometry
 
     def on_shard(self, layout: Layout) -> Contents:
-        """Make the same call with this rank's rows, which gives a view that has ``layout``."""
+        """Apply the same call to this rank's shard, giving a view with ``layout``."""
         contents = contents_of(self.x)
         local = self.func(contents.local, *self.args)
         return Contents(local, layout, has_gaps=contents.has_gaps)
@@ -68,7 +68,7 @@ def _view(func: Operator, x: Tensor, *args: Any, **kwargs: object) -> Tensor:
         x, args = _narrow_before_select(x, *args)
     call = _ViewCall(func, x, args, result=geometry)
     try:
-        with internals.track_views():  # The view must share the version counter of the shard.
+        with internals.track_views():  # The view must share the shard's version counter.
             contents = _local_view(call)
     except NoRuleError:
         contents = _deferred_view(call, kwargs)
@@ -83,13 +83,13 @@ def _hashable(argument: object) -> object:
 
 @lru_cache(maxsize=4096)
 def _view_geometry(func: Operator, base: Geometry, *args: object, **kwargs: object) -> Geometry:
-    """Return the geometry of a view in a single process. Invalid arguments raise torch's error."""
+    """Return a view's single-process geometry. Invalid arguments raise PyTorch's usual error."""
     view = func(base.meta(), *args, **kwargs)
     return geometry_of(view)
 
 
 def _narrow_before_select(x: Tensor, dim: int, index: int) -> tuple[Tensor, tuple[int, int]]:
-    """Return arguments for ``select`` with which reading the view gathers only the selected row."""
+    """Slice out the row before ``select``, so that reading the view only gathers that row."""
     if not is_sharded_along(x, negative_dim(x, dim)):
         return x, (dim, index)
     stop: int | None = index + 1
@@ -100,7 +100,7 @@ def _narrow_before_select(x: Tensor, dim: int, index: int) -> tuple[Tensor, tupl
 
 
 def _deferred_view(call: _ViewCall, kwargs: Mapping[str, object]) -> Contents:
-    """Record a view operation, which is applied to the gathered base when the view is read."""
+    """Record a view operation, to be applied to the gathered base when the view is read."""
     contents = contents_of(call.x)
     base = contents.base or geometry_of(call.x)
     func = call.func
@@ -143,7 +143,7 @@ def _wrap_view(call: _ViewCall, contents: Contents) -> Tensor:
 
 
 # ---- views of the shard --------------------------------------------------------------------------
-# Each function returns the contents of one kind of view, or raises NoRuleError to defer it.
+# Each function returns the contents for one kind of view, or raises NoRuleError to defer the view.
 
 
 def _alias(call: _ViewCall, layout: Layout) -> Contents:
@@ -151,7 +151,7 @@ def _alias(call: _ViewCall, layout: Layout) -> Contents:
 
 
 def _reinterpret(call: _ViewCall, layout: Layout) -> Contents:
-    # Another element size would change the number of elements in the last dimension.
+    # A different element size would change the size of the last dimension.
     old_itemsize = call.x.dtype.itemsize
     new_itemsize = call.result.dtype.itemsize
     require(new_itemsize == old_itemsize, "a dtype of the same size")
@@ -170,7 +170,7 @@ def _reshape(call: _ViewCall, layout: Layout) -> Contents:
 
 def _expand(call: _ViewCall, layout: Layout) -> Contents:
     shape = call.result.shape
-    # A sharded dimension of size 1 has its row on one rank, so the others could not expand it.
+    # We can't expand a sharded dimension of size 1, because only one rank has its row.
     require(fits(layout, shape), "the sharded dimensions to keep their size")
     local_shape = layout.local_shape(shape)
     local_call = call._replace(args=(local_shape,))
@@ -185,8 +185,9 @@ def _select(call: _ViewCall, layout: Layout) -> Contents:
 
 
 def _permute(call: _ViewCall, layout: Layout) -> Contents:
-    # Using the numbers of the dimensions as their strides shows where each one ends up. For
-    # example, transpose(0, 1) turns the strides (3, 2, 1) into (2, 3, 1), so -2 has become -3.
+    # To find out where each dimension ends up, label the dimensions by using their numbers as
+    # strides. For example, transpose(0, 1) turns strides (3, 2, 1) into (2, 3, 1), so dim -2 moved
+    # to -3.
     dims = range(-call.x.dim(), 0)
     marks = tuple(-dim for dim in dims)
     marked = geometry_of(call.x)._replace(stride=marks, offset=0)
@@ -203,7 +204,7 @@ def _view_as_real(call: _ViewCall, layout: Layout) -> Contents:
 
 
 def _view_as_complex(call: _ViewCall, layout: Layout) -> Contents:
-    # The last dimension holds the real and the imaginary part, which must be on the same rank.
+    # The last dimension contains the real and imaginary parts, which must be on the same rank.
     require(-1 not in layout.splits, "an unsharded last dimension")
     new_dims = {dim: dim + 1 for dim in layout.splits}
     return call.on_shard(layout.moved(new_dims))
@@ -221,13 +222,14 @@ def _slice(call: _ViewCall, layout: Layout) -> Contents:
 
     has_gaps = rows.step > 1 and len(rows) > 1
     if has_gaps:
-        # The selected rows are evenly spaced in a shard only if they come from a single run of it.
+        # The selected rows are only evenly spaced within a shard if they all come from one run.
         run_counts = np.bincount(split.owners)
         are_consecutive = run_counts.max() == 1
         require(are_consecutive, "a step of 1, unless each rank's rows are consecutive")
 
-    # Take rows 1, 3, 5 and 7 of a tensor whose second rank has rows 4 to 7. Its first selected row
-    # is number 2 of the slice, 5 of the tensor and 1 of its shard, so it takes local[1:4:2].
+    # For example, suppose we select rows 1, 3, 5 and 7, and the second rank owns rows 4 to 7. Its
+    # first selected row has index 2 in the slice, 5 in the full tensor and 1 in its shard, so it
+    # takes local[1:4:2].
     new_split = split.sliced(rows)
     start = 0
     stop = 0
@@ -246,7 +248,7 @@ def _slice(call: _ViewCall, layout: Layout) -> Contents:
 def _sliced_rows(
     x: Tensor, dim: int = 0, start: int | None = None, stop: int | None = None, step: int = 1
 ) -> tuple[int, range]:
-    """Return the dimension and the rows that the arguments of ``aten.slice`` select."""
+    """Return the dimension and rows selected by the arguments to ``aten.slice``."""
     all_rows = range(x.shape[dim])
     dim = negative_dim(x, dim)
     rows = all_rows[start:stop:step]
@@ -277,7 +279,7 @@ _LOCAL_VIEWS: dict[Operator | OperatorPacket, _MakeView] = {
 
 
 def _local_view(call: _ViewCall) -> Contents:
-    """Apply a view operation to the shard, if a layout describes the result."""
+    """Apply a view operation to the shard, if a layout can describe the result."""
     layout = layout_of(call.x)
     make_view = _LOCAL_VIEWS.get(call.func)
     if make_view is None:
@@ -287,12 +289,12 @@ def _local_view(call: _ViewCall) -> Contents:
     return make_view(call, layout)
 
 
-# ---- several views at once -----------------------------------------------------------------------
+# ---- operators that return multiple views --------------------------------------------------------
 
 
 @operator_rule(aten.split, aten.split_with_sizes, aten.unsafe_split, aten.unsafe_split_with_sizes)
 def _split(func: Operator, x: Tensor, sizes: int | list[int], dim: int = 0) -> list[Tensor]:
-    # Splitting a meta tensor validates the arguments, and gives the size of each chunk.
+    # Split a meta tensor to validate the arguments and get the size of each chunk.
     meta = geometry_of(x).meta()
     meta_chunks = func(meta, sizes, dim)
     chunks = []
@@ -311,7 +313,7 @@ def _unbind(_: Operator, x: Tensor, dim: int = 0) -> list[Tensor]:
     return [_view(aten.select.int, x, dim, index) for index in indices]
 
 
-# ---- turning a tensor into a view ----------------------------------------------------------------
+# ---- in-place view operators ---------------------------------------------------------------------
 
 _OUT_OF_PLACE: dict[Operator, Operator] = {
     aten.as_strided_.default: aten.as_strided.default,
@@ -332,7 +334,8 @@ def _view_in_place(func: Operator, x: Tensor, *args: object, **kwargs: object) -
         arguments = (x, *args)
         sharded = next(arg for arg in arguments if isinstance(arg, ShardedTensor))
         raise unsupported(sharded, "set_ cannot share memory with a sharded tensor")
-    # Other operators, such as resize_, take the fallback. It allows them if they keep the shape.
+    # Other operators, such as resize_, go to the fallback, which allows them as long as they don't
+    # change the shape.
     require(func in _OUT_OF_PLACE, "a plain tensor")
     assert isinstance(x, ShardedTensor)
     view = _view(_OUT_OF_PLACE[func], x, *args, **kwargs)
@@ -342,7 +345,7 @@ def _view_in_place(func: Operator, x: Tensor, *args: object, **kwargs: object) -
 
 @function_rule(_SET_DATA)
 def _set_data(func: Function, x: ShardedTensor, data: Tensor) -> None:
-    """Run ``x.data = data``, which by itself would replace only the geometry."""
+    """Run ``x.data = data``. Without this rule, only the geometry would be replaced."""
     func(x, data)
     x._contents = contents_of(data)
 
@@ -363,7 +366,7 @@ def _select_backward(_: Operator, grad: Tensor, shape: list[int], dim: int, inde
 
 @operator_rule(aten.slice_backward)
 def _slice_backward(_: Operator, grad: Tensor, shape: list[int], dim: int, *bounds: int) -> Tensor:
-    """Give the gradient of a slice the layout of the tensor that it was taken from."""
+    """Compute a slice's gradient, using the layout of the tensor that was sliced."""
     all_dims = range(-len(shape), 0)
     dim = all_dims[dim]
     layout = layout_of(grad)
@@ -377,7 +380,7 @@ def _slice_backward(_: Operator, grad: Tensor, shape: list[int], dim: int, *boun
 
 
 def _split_before_slicing(split: Split, size: int) -> Split:
-    """Return the split of ``size`` rows that ``split`` is a slice of, or else an even one."""
+    """Return the ``size``-row split that ``split`` was sliced from, or an even one if unknown."""
     if split.size == size:
         return split
     origin = split.origin
@@ -387,7 +390,7 @@ def _split_before_slicing(split: Split, size: int) -> Split:
 
 
 def _zeros(like: Tensor, shape: list[int], layout: Layout) -> Tensor:
-    """Return sharded zeros with the dtype and the device of ``like``."""
+    """Return a sharded tensor of zeros with the same dtype and device as ``like``."""
     local_shape = layout.local_shape(shape)
     local = contents_of(like).local.new_zeros(local_shape)
     return wrap(local, layout)

@@ -1,9 +1,9 @@
-"""The index arithmetic of convolution, pooling and padding along one dimension.
+"""Index arithmetic for convolution, pooling and padding along one dimension.
 
-A rank computes its output rows by applying the unchanged operation to a *tile* of the input. The
-operation pads the tile as if it were the full tensor. That is correct at the boundary of the
-tensor, and elsewhere it affects only rows that the rank then crops. Cropping is a copy in
-both passes, so a convolution instead gets its padding as a part of the tile.
+Each rank computes its output rows by applying the original operation to a *tile* of the input. The
+operation pads the tile as if it were the full tensor. At the tensor's boundary, that padding is
+correct. Elsewhere, it only affects rows that the rank crops afterward. Cropping costs a copy in
+both forward and backward, so for convolutions we include the padding in the tile instead.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 class Stencil(Protocol):
-    """Relates the output rows of an operation to its input rows. It is a tuple of integers."""
+    """A tuple of integers that relates an operation's output rows to its input rows."""
 
     def __iter__(self) -> Iterator[int]: ...
 
@@ -25,26 +25,26 @@ class Stencil(Protocol):
         """Return the number of output rows for an input of ``size`` rows."""
 
     def tile(self, rows: range, size: int) -> range:
-        """Return input rows from which the operation computes the output ``rows`` correctly."""
+        """Return the input rows needed to compute the output ``rows`` correctly."""
 
     def first_output(self, tile: range) -> int:
         """Return the global index of the first row that the operation computes from ``tile``."""
 
 
 class Window(NamedTuple):
-    """The geometry of pooling.
+    """The geometry of a pooling operation.
 
     Attributes:
         extent: The dilated kernel size.
-        stride: The distance between two windows.
+        stride: The distance between consecutive windows.
         before: The padding before the first row.
         after: The padding after the last row.
-        ceil_mode: Whether a last window that is only partly filled counts.
+        ceil_mode: Whether to include a final window that's only partly filled.
 
     Example:
         Output rows 3 to 5 read input rows 5 to 11. The tile starts at row 4, a multiple of the
-        stride, so that its windows are those of the full tensor. Its first output is row 2, which
-        has read padding in place of input row 3, and is cropped.
+        stride, so that its windows line up with the full tensor's. The tile's first output is row
+        2, which gets cropped because it read padding instead of input row 3.
 
         >>> window = Window(extent=3, stride=2, before=1, after=1)
         >>> window.output_size(12)
@@ -88,13 +88,13 @@ class Window(NamedTuple):
 
 
 class PaddedWindow(NamedTuple):
-    """The geometry of a convolution that does not pad, because its tile includes the zeros.
+    """The geometry of a convolution whose tile already includes the zero padding.
 
-    The attributes are those of :class:`Window`.
+    The attributes are the same as for :class:`Window`.
 
     Example:
-        Output rows 0 to 2 read input rows 0 to 5, and row -1, which is padding. The convolution
-        computes exactly these three rows from that tile.
+        Output rows 0 to 2 read input rows 0 to 5, plus row -1, which is padding. Convolving that
+        tile gives exactly those three output rows.
 
         >>> window = PaddedWindow(extent=3, stride=2, before=1, after=1)
         >>> window.tile(range(0, 3), size=12)
@@ -116,9 +116,9 @@ class PaddedWindow(NamedTuple):
         first_window_start = rows.start * self.stride - self.before
         last_window_start = rows[-1] * self.stride - self.before
         last_window_stop = last_window_start + self.extent
-        # Including the rows that a large stride skips often makes the tile equal to the shard. With
-        # an extent of 1 and a stride of 2, output rows 0 to 2 read the rows 0, 2 and 4, and the
-        # tile also gets row 5. It must not get row 6, which would complete another window.
+        # Including the rows that a large stride skips often makes the tile equal to the shard. For
+        # example, with extent 1 and stride 2, output rows 0 to 2 read rows 0, 2 and 4, and we add
+        # row 5 to the tile. We can't add row 6, because that would complete another window.
         next_window_stop = last_window_stop + self.stride
         skipped_stop = rows.stop * self.stride
         skipped_stop = min(skipped_stop, next_window_stop - 1, size)
@@ -133,11 +133,11 @@ class PaddedWindow(NamedTuple):
 class TransposedWindow(NamedTuple):
     """The geometry of a transposed convolution.
 
-    Input row ``i`` adds to the ``extent`` output rows from ``i * stride - padding`` on.
+    Input row ``i`` contributes to ``extent`` output rows, starting at ``i * stride - padding``.
 
     Example:
-        Output rows 6 to 11 get contributions from input rows 2 to 5. That tile gives the output
-        from row 4 on, of which the first two rows are cropped.
+        Output rows 6 to 11 get contributions from input rows 2 to 5. That tile's output starts at
+        row 4, so its first two rows are cropped.
 
         >>> window = TransposedWindow(extent=4, stride=2, padding=1)
         >>> window.output_size(6)
@@ -162,16 +162,16 @@ class TransposedWindow(NamedTuple):
     def tile(self, rows: range, size: int) -> range:
         first_row = rows.start
         last_row = rows[-1]
-        # The tile must hold every input row that contributes to `rows`. Before the padding is
-        # cropped, the example's rows are 7 to 12. The window of input row 1 ends at 5, that of row
-        # 2 at 7, and that of row 6, which does not exist, would start at 12.
+        # The tile must contain every input row that contributes to `rows`. In the example, the
+        # output rows are 7 to 12 before the padding is cropped. Input row 1's window ends at 5, row
+        # 2's ends at 7, and row 6's would start at 12 if that row existed.
         first_uncropped = first_row + self.padding
         last_uncropped = last_row + self.padding
         last_too_early = (first_uncropped - self.extent) // self.stride
         first_contributing = last_too_early + 1
         last_contributing = last_uncropped // self.stride
 
-        # The output of the tile, from which the operation crops the padding, must cover `rows`.
+        # The tile's output must still cover `rows` after the operation crops the padding.
         first_covering = first_row // self.stride
         last_too_short = (last_row - self.output_size(1)) // self.stride
         last_covering = last_too_short + 1
@@ -185,11 +185,12 @@ class TransposedWindow(NamedTuple):
 
 
 class Padding(NamedTuple):
-    """The geometry of non-circular padding. Negative widths crop.
+    """The geometry of non-circular padding. Negative widths crop the tensor.
 
     Example:
-        Output rows 6 to 11 are input rows 4 to 9. Padding that tile gives the output from row 4
-        on, whose first two rows are padding that the full tensor does not have there.
+        Output rows 6 to 11 correspond to input rows 4 to 9. Padding that tile gives an output that
+        starts at row 4. Its first two rows are padding that doesn't appear there in the full
+        output.
 
         >>> padding = Padding(before=2, after=0)
         >>> padding.tile(range(6, 12), size=10)
@@ -205,14 +206,14 @@ class Padding(NamedTuple):
         return self.before + size + self.after
 
     def tile(self, rows: range, size: int) -> range:
-        # A negative width crops the tile too, which therefore needs that many more rows.
+        # A negative width also crops the tile, so the tile needs that many extra rows.
         cropped_before = max(-self.before, 0)
         cropped_after = max(-self.after, 0)
         unpadded_start = rows.start - self.before
         unpadded_stop = rows.stop - self.before
         start = unpadded_start - cropped_before
         stop = unpadded_stop + cropped_after
-        # Reflection requires an input that is larger than the padding.
+        # Reflection padding requires the input to be larger than the padding.
         total_width = abs(self.before) + abs(self.after)
         return _clip(start, stop, size, min_rows=total_width + 1)
 
