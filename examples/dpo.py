@@ -1,13 +1,13 @@
-"""Train SmolLM2 with direct preference optimization (DPO), with each sequence sharded across ranks.
+"""Train SmolLM2 with direct preference optimization (DPO), sharding each sequence across ranks.
 
     python examples/dpo.py --devices 2
     python examples/dpo.py --devices 8 --accelerator cuda --seq-len 8192 --no-compare
 
-The loss is written for one process. The logits that it reads are sharded tensors, so no rank holds
-those of a whole sequence. A prompt is a passage of Python's language reference, and the model
-learns to prefer its true continuation to that of another passage. The model (270 MB) is downloaded
-on first use. After training, rank 0 repeats the run with the unconverted models and compares
-losses and gradients.
+The loss is ordinary single-process code. The logits it reads are sharded tensors, so no rank ever
+stores the logits for a full sequence. Each prompt is a passage from Python's language reference,
+and the model learns to prefer its real continuation over one taken from another passage. The model
+(270 MB) is downloaded on first use. After training, rank 0 repeats the run without context
+parallelism and compares the losses and gradients.
 
 Source: Rafailov et al., "Direct Preference Optimization" (2023).
 """
@@ -42,7 +42,7 @@ def log_likelihood(model: nn.Module, input_ids: Tensor, is_response: Tensor) -> 
 
 
 def dpo_loss(policy: nn.Module, reference: nn.Module, pair: dict[str, Tensor]) -> Tensor:
-    """Return the loss of two sequences, of which the first is preferred."""
+    """Return the loss for a pair of sequences, where the first is the preferred one."""
     with torch.no_grad():
         baseline = log_likelihood(reference, **pair)
     chosen, rejected = log_likelihood(policy, **pair) - baseline
@@ -71,7 +71,7 @@ class Preferences(LightningModule):
 
 
 class History(Callback):
-    """Records the loss of every step and the gradients of the first."""
+    """Records the loss at every step, and the gradients at the first step."""
 
     def __init__(self) -> None:
         self.losses: list[float] = []
@@ -96,7 +96,7 @@ def load_models(name: str) -> tuple[nn.Module, nn.Module]:
 
 
 def load_pairs(name: str, num_pairs: int, seq_len: int) -> list[dict[str, Tensor]]:
-    """Return pairs of sequences that share their first half, which is the prompt."""
+    """Return pairs of sequences with the same first half, which is the prompt."""
     tokenizer = AutoTokenizer.from_pretrained(name)
     tokens = torch.tensor(tokenizer("".join(topics.values()), verbose=False)["input_ids"])
     passages = tokens[torch.arange(2 * num_pairs * seq_len) % len(tokens)].view(2, -1, seq_len)
@@ -140,7 +140,7 @@ def main() -> None:
     parser.add_argument("--no-compare", action="store_true", help="skip the single-process run")
     args = parser.parse_args()
 
-    set_gather_debug_mode("error")  # Raise if an operation needs all of a large sharded tensor.
+    set_gather_debug_mode("error")  # Raise an error if an operation gathers a large sharded tensor.
     pairs, sharded = load_pairs(args.model, args.pairs, args.seq_len), History()
     trainer = Trainer(
         accelerator=args.accelerator,

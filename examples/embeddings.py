@@ -1,9 +1,9 @@
 """Fine-tune a pretrained text embedding model with in-batch negatives from all ranks.
 
-The task is code search: given the first line of a docstring, find the function. The data comes from
-Python's standard library. A gradient cache runs the encoder on a few texts at a time. The script
-checks its first step against a single process without the cache, and plots the loss and the
-retrieval accuracy on held-out functions.
+The task is code search: given the first line of a docstring, find the function it belongs to. The
+data comes from Python's standard library. To save memory, a gradient cache runs the encoder on a
+few texts at a time. The script checks its first step against a single process without the cache,
+and plots the loss and the retrieval accuracy on held-out functions.
 
     python examples/embeddings.py --devices 2 --accelerator cpu
 """
@@ -43,7 +43,7 @@ class Retriever(L.LightningModule):
         self.encoder = encoder
 
     def embed(self, tokens: dict[str, Tensor]) -> Tensor:
-        """Return the mean-pooled, L2-normalized embeddings of some texts."""
+        """Return mean-pooled, L2-normalized embeddings for a batch of texts."""
         hidden = self.encoder(**tokens).last_hidden_state
         mask = tokens["attention_mask"].unsqueeze(-1)
         return normalize((hidden * mask).sum(1))
@@ -61,7 +61,7 @@ class Retriever(L.LightningModule):
 
 
 class DistributedRetriever(Retriever):
-    """The same model, with each query scored against the documents of all ranks on an axis."""
+    """The same model, but scoring each query against the documents from all ranks on an axis."""
 
     def __init__(self, encoder: nn.Module, mesh: Mesh, chunk_size: int) -> None:
         super().__init__(encoder)
@@ -70,10 +70,11 @@ class DistributedRetriever(Retriever):
         self.loss = ClipLoss(self.exchange, axis="negatives", symmetric=False)
 
     def on_train_start(self) -> None:
-        self.encoder.eval()  # Lightning 2.1 has just turned dropout on. Later versions leave it.
+        # Lightning 2.1 turns dropout on just before this hook. Later versions don't.
+        self.encoder.eval()
 
     def forward(self, batch: Batch) -> list[Tensor]:
-        # Only one chunk of texts has activations at any time, however large the batch is.
+        # We only keep the activations for one chunk of texts at a time, however large the batch is.
         return [gradient_cache(self.embed, tokens, chunk_size=self.chunk_size) for tokens in batch]
 
     def training_step(self, batch: Batch) -> Tensor:
@@ -82,7 +83,7 @@ class DistributedRetriever(Retriever):
 
 
 def load_triplets() -> list[Triplet]:
-    """Return shuffled triplets in which no text appears twice.
+    """Return shuffled triplets, making sure that no text appears twice.
 
     A hard negative is another function from the same module. Docstrings are removed from the code.
     """
@@ -120,7 +121,7 @@ def flat_gradient(model: nn.Module) -> Tensor:
 
 
 class Report(L.Callback):
-    """Prints the progress, and compares the first step with the single-device model."""
+    """Prints progress, and checks the first step against the single-device model."""
 
     def __init__(self, held_out: Batch, group_size: int) -> None:
         self.held_out = held_out
@@ -194,8 +195,8 @@ def main() -> None:
         parser.error("--groups must divide --devices")
 
     tokenizer = AutoTokenizer.from_pretrained(args.model)
-    # The encoder stays in eval mode, because dropout would differ from the single-process run.
-    # DDP rejects unused parameters, so BERT's pooler is left out.
+    # Keep the encoder in eval mode, since its dropout masks wouldn't match the single-process run.
+    # Leave out BERT's pooler, because DDP raises an error for unused parameters.
     encoder = AutoModel.from_pretrained(args.model, add_pooling_layer=False)
 
     def collate(triplets: list[Triplet]) -> Batch:

@@ -23,17 +23,18 @@ def main() -> None:
     fabric.launch()
     ring = Exchange(Ring, FabricAdapter(fabric))
 
-    torch.manual_seed(ring.rank)  # Each rank draws its own data; DDP synchronizes the weights.
+    torch.manual_seed(ring.rank)  # Each rank generates its own data. DDP synchronizes the weights.
     encoder = nn.Linear(8, 4)
     model, optimizer = fabric.setup(encoder, torch.optim.SGD(encoder.parameters(), lr=0.5))
 
-    # Learn features that are orthogonal to those of the neighboring ranks.
+    # Learn features that are orthogonal to the neighboring ranks' features.
     for step in range(31):
         features = nn.functional.normalize(model(torch.rand(32, 8, device=fabric.device)))
         from_left, from_right = ring.exchange(to_left=features, to_right=features)
         loss = (features @ torch.cat([from_left, from_right]).T).square().mean()
         optimizer.zero_grad()
-        fabric.backward(ring.join(loss))  # join makes every rank run every exchange's backward.
+        # join ensures that every rank runs the backward pass of every exchange.
+        fabric.backward(ring.join(loss))
         optimizer.step()
         if step % 10 == 0:
             fabric.print(f"step {step}: loss {loss.item():.3f}")

@@ -15,7 +15,7 @@ from collectives import Exchange, Ring
 
 
 class Model(L.LightningModule):
-    """Learns features that are orthogonal to those of the neighboring ranks."""
+    """Learns features that are orthogonal to the neighboring ranks' features."""
 
     def __init__(self) -> None:
         super().__init__()

@@ -15,8 +15,8 @@ from collectives import Exchange, Ring
 
 
 def train(ring: Exchange) -> None:
-    """Learn features that are orthogonal to those of the neighboring ranks."""
-    torch.manual_seed(ring.rank)  # Each rank draws its own data; DDP synchronizes the weights.
+    """Learn features that are orthogonal to the neighboring ranks' features."""
+    torch.manual_seed(ring.rank)  # Each rank generates its own data. DDP synchronizes the weights.
     model = DistributedDataParallel(nn.Linear(8, 4, device=ring.device))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.5)
     for step in range(31):
@@ -24,7 +24,8 @@ def train(ring: Exchange) -> None:
         from_left, from_right = ring.exchange(to_left=features, to_right=features)
         loss = (features @ torch.cat([from_left, from_right]).T).square().mean()
         optimizer.zero_grad()
-        ring.join(loss).backward()  # join makes every rank run every exchange's backward.
+        # join ensures that every rank runs the backward pass of every exchange.
+        ring.join(loss).backward()
         optimizer.step()
         if step % 10 == 0 and ring.rank == 0:
             print(f"step {step}: loss {loss.item():.3f}")

@@ -1,9 +1,10 @@
-"""Train experts beside a trunk that FSDP2 shards, and resume from a distributed checkpoint.
+"""Train experts alongside an FSDP2-sharded trunk, and resume from a distributed checkpoint.
 
-The five experts are one ``DTensor``, which no rank holds as a whole during training. Lightning's
-``ModelParallelStrategy`` clips, saves and loads it like any other weight. The script loads the
-final checkpoint without any ranks, and checks it against a single process that was never
-interrupted. It needs Lightning 2.3 or later, and a newer torch than 2.8, which clips inexactly.
+The five experts are stored in a single ``DTensor``, so no rank has all of them during training.
+Lightning's ``ModelParallelStrategy`` handles gradient clipping, saving and loading for it like for
+any other weight. The script loads the final checkpoint without a process group and checks it
+against an uninterrupted single-process run. It requires Lightning 2.3 or later and a PyTorch
+version newer than 2.8, because gradient clipping isn't exact in 2.8.
 
     python examples/experts_fsdp.py --devices 2 --accelerator cpu
 """
@@ -30,9 +31,9 @@ PIXELS, LABELS = (torch.from_numpy(x) for x in load_digits(return_X_y=True))
 TRAIN_SET = TensorDataset(PIXELS[:1440] / 16, LABELS[:1440])
 NUM_EXPERTS = 5
 SHAPE = (NUM_EXPERTS, 32, 10)
-BATCH_SIZE = 120  # Of all ranks together.
+BATCH_SIZE = 120  # The global batch size.
 MAX_NORM = 0.5
-SHARDS = "experts_fsdp_shards.ckpt"  # A directory, from which any number of ranks can resume.
+SHARDS = "experts_fsdp_shards.ckpt"  # A directory. You can resume from it on any number of ranks.
 WHOLE = "experts_fsdp.ckpt"  # An ordinary file.
 
 
@@ -47,7 +48,7 @@ class MixtureOfExperts(L.LightningModule):
     def configure_model(self) -> None:
         if hasattr(self, "experts"):  # Lightning calls this hook again in every stage.
             return
-        if self.device_mesh is None:  # One process, as in load_from_checkpoint.
+        if self.device_mesh is None:  # Running in a single process, e.g. in load_from_checkpoint.
             experts = torch.empty(SHAPE, dtype=torch.float64)
         else:
             mesh = self.device_mesh["data_parallel"]
@@ -74,7 +75,7 @@ class MixtureOfExperts(L.LightningModule):
         received_sizes = self.exchange.all_to_all(counts).tolist()
         received = self.exchange.all_to_all(tokens[order], sizes=sizes)
         own_choices = self.exchange.all_to_all(choices % self.per_rank, sizes=sizes)
-        # A rank without tokens runs these lines too, and so gets a gradient of zeros.
+        # A rank that receives no tokens still runs these lines, so its experts get zero gradients.
         weights = local_shard(self.experts)[own_choices]
         outputs = torch.einsum("ni,nio->no", received, weights)
         returned = self.exchange.all_to_all(outputs, sizes=received_sizes)
@@ -93,7 +94,8 @@ def train_single_process(epochs: int) -> MixtureOfExperts:
     model = MixtureOfExperts()
     model.configure_model()
     optimizer = model.configure_optimizers()
-    sampler = DistributedSampler[int](TRAIN_SET, num_replicas=1, rank=0)  # The Trainer's order.
+    # Shuffle like the Trainer.
+    sampler = DistributedSampler[int](TRAIN_SET, num_replicas=1, rank=0)
     for epoch in range(epochs):
         sampler.set_epoch(epoch)
         for batch in DataLoader(TRAIN_SET, BATCH_SIZE, sampler=sampler):
@@ -111,7 +113,7 @@ def main() -> None:
     parser.add_argument("--epochs", type=int, default=4)
     args = parser.parse_args()
 
-    # Stop halfway, and continue with a new Trainer and a new model.
+    # Stop halfway, then resume with a new Trainer and a new model.
     loader = DataLoader(TRAIN_SET, BATCH_SIZE // args.devices)
     runs = [(args.epochs // 2, None, SHARDS), (args.epochs, SHARDS, WHOLE)]
     for max_epochs, resume_from, path in runs:
@@ -133,7 +135,7 @@ def main() -> None:
         )
         trainer.fit(MixtureOfExperts(), loader, ckpt_path=resume_from)
         trainer.save_checkpoint(path)
-    torch.distributed.destroy_process_group()  # From here on, an Exchange acts as one rank.
+    torch.distributed.destroy_process_group()  # From here on, an Exchange runs as a single rank.
     if not trainer.is_global_zero:
         return
 

@@ -4,9 +4,9 @@
     python examples/fields.py --devices 2
     python examples/fields.py --devices 4 --columns 2 --accelerator gpu --size 4096
 
-The script then repeats the training in one process, compares losses and gradients, and saves a
-plot to fields.png. In float32, rounding alone changes this model's gradients by about 1e-3, with or
-without sharding. With --float64, they agree to about 1e-14.
+After training, the script repeats the run in a single process, compares the losses and gradients,
+and saves a plot to fields.png. In float32, rounding alone changes this model's gradients by about
+1e-3, with or without sharding. With --float64, they agree to about 1e-14.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ class Classifier(LightningModule):
 
 
 class History(Callback):
-    """Records the loss of every step and the gradients of the first."""
+    """Records the loss at every step, and the gradients at the first step."""
 
     def __init__(self) -> None:
         self.losses: list[float] = []

@@ -1,8 +1,8 @@
-"""Train a graph network on the forces in a crystal whose atoms are split between the ranks.
+"""Train a graph network to predict the forces in a crystal, with the atoms split across ranks.
 
-Each rank owns a slab of atoms, and each layer fetches only the rows of the atoms that border on it.
-The forces are the gradient of the predicted energy, so training differentiates every exchange
-twice. The script checks the trained weights against a single process.
+Each rank owns a slab of atoms, and each layer only fetches the features of the atoms that border
+that slab. The forces are the gradient of the predicted energy, so training differentiates every
+exchange twice. The script checks the trained weights against single-process training.
 
     python examples/forces.py --devices 2 --accelerator cpu
 """
@@ -24,14 +24,14 @@ from collectives.nn import global_mean
 LATTICE = torch.cartesian_prod(torch.arange(40.0), torch.arange(6.0)).double()
 NUM_ATOMS = len(LATTICE)
 IS_BONDED = torch.cdist(LATTICE, LATTICE).fill_diagonal_(torch.inf) < 1.5
-EDGES = IS_BONDED.nonzero().T  # The sources and the targets.
+EDGES = IS_BONDED.nonzero().T  # Source and target atoms.
 WIDTH = 16
 CENTERS = torch.linspace(0.5, 2, WIDTH)
 LEARNING_RATE = 0.01
 
 
 def make_loader(steps: int) -> DataLoader[tuple[Tensor, ...]]:
-    """Return snapshots of the vibrating crystal, with the forces of a Morse potential."""
+    """Return snapshots of the vibrating crystal, with forces computed from a Morse potential."""
     generator = torch.Generator().manual_seed(0)
     positions = LATTICE + 0.05 * torch.randn(steps, NUM_ATOMS, 2, generator=generator)
     positions.requires_grad_()
@@ -42,7 +42,10 @@ def make_loader(steps: int) -> DataLoader[tuple[Tensor, ...]]:
 
 
 class Potential(nn.Module):
-    """Predicts the energy of some atoms. ``extend`` appends the rows of their other neighbors."""
+    """Predicts the energy of a set of atoms.
+
+    ``extend`` takes a tensor with one row per atom, and appends rows for neighbors outside the set.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -71,15 +74,15 @@ class ForceField(L.LightningModule):
         self.exchange = Exchange(Ring, LightningAdapter(self))
 
     def on_fit_start(self) -> None:
-        """Find the ghosts, which are the neighbors that other ranks own, and tell their owners."""
+        """Find the ghost atoms (neighbors owned by other ranks), and tell the owners about them."""
         atoms = torch.arange(NUM_ATOMS, device=self.device)
         owners = atoms * self.exchange.size // NUM_ATOMS
         is_own = owners == self.exchange.rank
         self.atoms = atoms[is_own]
         edges = EDGES.to(self.device)
         edges = edges[:, is_own[edges[1]]]
-        ghosts = edges[~is_own[edges]].unique()  # They are sorted, and thus grouped by owner.
-        rows = torch.full_like(atoms, -1)  # The row of each atom in the result of `extend`.
+        ghosts = edges[~is_own[edges]].unique()  # unique() sorts, which groups them by owner.
+        rows = torch.full_like(atoms, -1)  # Maps each atom to its row in the result of `extend`.
         rows[torch.cat([self.atoms, ghosts])] = atoms[: len(self.atoms) + len(ghosts)]
         self.edges = rows[edges]
 
@@ -96,7 +99,8 @@ class ForceField(L.LightningModule):
         positions = batch[0][self.atoms].requires_grad_()
         forces = batch[1][self.atoms]
         energy = self.potential(positions, self.edges, self.extend)
-        # This differentiates the sum of all ranks' energies, so it includes forces across the cuts.
+        # exchange.grad differentiates the total energy across ranks, so it includes the forces
+        # between slabs.
         (gradient,) = self.exchange.grad(energy, positions, create_graph=True)
         assert gradient is not None
         errors = mse_loss(-gradient, forces, reduction="none")

@@ -4,9 +4,9 @@
     python examples/long_context.py --devices 4 --replicas 2
     python examples/long_context.py --devices 8 --accelerator cuda --seq-len 8192 --no-compare
 
-The text is Python's language reference, and the model (270 MB) is downloaded on first use. The
-defaults are small enough for a CPU. After training, rank 0 repeats the run with the unconverted
-model, compares losses and gradients, and saves the plot long_context.png.
+The training text is Python's language reference, and the model (270 MB) is downloaded on first use.
+The defaults are small enough to run on a CPU. After training, rank 0 repeats the run without
+context parallelism, compares the losses and gradients, and saves a plot to long_context.png.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ class FineTune(pl.LightningModule):
 
     def training_step(self, batch: dict[str, Tensor]) -> Tensor:
         loss = self.model(**batch).loss
-        self.log("loss", loss, prog_bar=True, sync_dist=True)  # the mean over the replicas
+        self.log("loss", loss, prog_bar=True, sync_dist=True)  # Averaged across replicas.
         return loss
 
     def configure_optimizers(self) -> torch.optim.Optimizer:
@@ -52,7 +52,7 @@ class FineTune(pl.LightningModule):
 
 
 class History(pl.Callback):
-    """Records the loss of every step and the gradients of the first one."""
+    """Records the loss at every step, and the gradients at the first step."""
 
     def __init__(self) -> None:
         self.losses: list[float] = []
@@ -83,7 +83,7 @@ def load_dataset(name: str, num_samples: int, seq_len: int) -> list[dict[str, Te
 
 
 def train_single_process(name: str, dataset: Any, batch_size: int, device: torch.device) -> History:
-    """Train the unconverted model on the same batches."""
+    """Train the original model on the same batches, without context parallelism."""
     model, history = load_model(name).to(device), History()
     optimizer = torch.optim.AdamW(model.parameters(), lr=LEARNING_RATE)
     for batch in DataLoader(dataset, batch_size, sampler=DistributedSampler(dataset, 1, 0)):

@@ -1,12 +1,12 @@
-"""Train MONAI's 3-D U-Net with a Dice loss and validate it, with every volume split across ranks.
+"""Train and validate MONAI's 3-D U-Net with a Dice loss, splitting every volume across ranks.
 
     pip install monai
     python examples/segmentation.py --devices 2
     python examples/segmentation.py --devices 8 --accelerator gpu --size 512
 
-The network, the loss and the metrics are MONAI's own, and run on sharded tensors. The data are
-noisy volumes that contain spheres. The script then repeats the training in one process, compares
-losses, gradients and metrics, and saves a plot to segmentation.png.
+The network, loss and metrics come straight from MONAI and run on sharded tensors. The data consists
+of noisy volumes containing spheres. After training, the script repeats the run in a single process,
+compares the losses, gradients and metrics, and saves a plot to segmentation.png.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ criterion = DiceLoss(to_onehot_y=True, softmax=True)
 
 
 class Validation:
-    """Accumulates MONAI's metrics. Like the loss, this is written for one process."""
+    """Accumulates MONAI's metrics. Like the loss, this is ordinary single-process code."""
 
     def __init__(self) -> None:
         self.metrics = {"Dice": DiceMetric(), "IoU": MeanIoU()}
@@ -90,7 +90,7 @@ class Segmenter(LightningModule):
 
 
 class History(Callback):
-    """Records the loss of every step, the gradients of the first, and the metrics of each epoch."""
+    """Records each step's loss, the first step's gradients, and each epoch's metrics."""
 
     def __init__(self) -> None:
         self.losses: list[float] = []
@@ -177,7 +177,7 @@ def main() -> None:
     parser.add_argument("--epochs", type=int, default=5, help="number of passes over 8 volumes")
     args = parser.parse_args()
 
-    set_gather_debug_mode("error")  # Raise if an operation needs all of a large sharded tensor.
+    set_gather_debug_mode("error")  # Raise an error if an operation gathers a large sharded tensor.
     torch.manual_seed(0)
     model = UNet(
         3, in_channels=1, out_channels=2, channels=(8, 16, 32), strides=(2, 2), num_res_units=2
@@ -199,7 +199,8 @@ def main() -> None:
     )
     trainer.fit(module)
 
-    # MONAI's metrics would wait for the other ranks for as long as there is a process group.
+    # Destroy the process group first, or MONAI's metrics would wait for the other ranks during the
+    # single-process run.
     if torch.distributed.is_initialized():
         torch.distributed.destroy_process_group()
     if trainer.is_global_zero:

@@ -1,8 +1,8 @@
-"""Train a state-space model with sequence parallelism: each rank holds a shard of every sequence.
+"""Train a state-space model with sequence parallelism: each rank has a shard of every sequence.
 
 The model reads handwritten digits pixel by pixel and predicts the class after each pixel. The
-script checks the trained weights against a single process, and plots the accuracy with and without
-the state from the preceding ranks.
+script checks the trained weights against single-process training, and plots the accuracy with and
+without carrying over the state from earlier ranks.
 
     python examples/sequence.py --devices 2 --accelerator cpu
 """
@@ -39,7 +39,7 @@ class StateSpaceModel(nn.Module):
         features = pixels[..., None] / 16 * self.weight[positions] + self.bias[positions]
         update, gate = features.chunk(2, dim=2)
         decay = torch.sigmoid(gate + 4).cumprod(1)
-        # The closed form for a zero initial state.
+        # Closed-form solution of the recurrence, assuming that the initial state is zero.
         states = decay * (update.tanh() / decay).cumsum(1)
         if self.exchange is not None:
             initial = scan_states(decay[:, -1], states[:, -1], self.exchange)
@@ -48,7 +48,7 @@ class StateSpaceModel(nn.Module):
 
 
 def train(fabric: L.Fabric, exchange: Exchange | None, steps: int) -> StateSpaceModel:
-    """Train on this rank's shard of the sequences, or on whole sequences without an Exchange."""
+    """Train on this rank's shard of each sequence, or on full sequences if there's no Exchange."""
     rank, world_size = (0, 1) if exchange is None else (exchange.rank, exchange.size)
     torch.manual_seed(0)
     module = StateSpaceModel(exchange).to(fabric.device, torch.float64)

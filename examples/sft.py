@@ -4,9 +4,9 @@
     torchrun --nproc-per-node 4 examples/sft.py --replicas 2
     python examples/sft.py --unconverted
 
-The first and the last command print the same losses and metrics, up to rounding. The text is
+The first and last commands print the same losses and metrics, up to rounding. The training text is
 Python's language reference, and the model (270 MB) is downloaded on first use. The defaults are
-small enough for a CPU.
+small enough to run on a CPU.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ def main() -> None:
         output_dir=args.output or ".",
         max_length=args.seq_len,
         max_steps=args.steps,
-        per_device_train_batch_size=1,  # This is the batch of one replica.
+        per_device_train_batch_size=1,  # The batch size per replica.
         logging_steps=1,
         save_strategy="no",
         use_cpu=not has_gpu,

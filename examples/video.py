@@ -4,10 +4,11 @@
     python examples/video.py --devices 2
     python examples/video.py --devices 4 --replicas 2
 
-The model learns with flow matching to restore a clip of a rolling ball from a coarse copy. The
-clips are so small that it works on their pixels, without a VAE, and nothing is downloaded. Rank 0
-then repeats the training and the generation in one process, compares the results, and saves the
-frames to video.png. docs/parallel/diffusion.md shows a whole pipeline with a VAE.
+The model uses flow matching to learn to restore a clip of a rolling ball from a low-resolution
+copy. The clips are small enough to work directly on pixels, without a VAE, and nothing needs to be
+downloaded. Afterward, rank 0 repeats the training and generation in a single process, compares the
+results, and saves the frames to video.png. See docs/parallel/diffusion.md for a full pipeline with
+a VAE.
 """
 
 from __future__ import annotations
@@ -42,14 +43,14 @@ def coarsen(clips: Tensor) -> Tensor:
 
 
 def predict(model: nn.Module, noisy: Tensor, t: Tensor, coarse: Tensor) -> Tensor:
-    """Call Wan with the condition as a second channel, and with an empty prompt."""
+    """Call Wan with an empty prompt, passing the conditioning clip as a second channel."""
     prompts = noisy.new_zeros(len(noisy), 1, 1)
     velocity: Tensor = model(torch.cat([noisy, coarse], dim=1), 1000 * t, prompts).sample
     return velocity
 
 
 def flow_matching_loss(model: nn.Module, clips: Tensor, seed: int) -> Tensor:
-    """Mix the clips with noise, and let the model predict the direction toward the noise."""
+    """Mix the clips with noise, and have the model predict the direction toward the noise."""
     generator = torch.Generator(clips.device).manual_seed(seed)
     noise = torch.empty_like(clips).normal_(generator=generator)
     t = torch.rand(len(clips), generator=generator, device=clips.device)
@@ -59,7 +60,7 @@ def flow_matching_loss(model: nn.Module, clips: Tensor, seed: int) -> Tensor:
 
 @torch.no_grad()
 def generate(model: nn.Module, coarse: Tensor) -> Tensor:
-    """Follow the predicted flow from noise to one clip, and return its frames."""
+    """Generate one clip by following the predicted flow from noise, and return its frames."""
     generator = torch.Generator().manual_seed(0)  # All ranks must start from the same noise.
     clip = torch.randn(coarse.shape, generator=generator).to(coarse.device)
     for step in range(SAMPLING_STEPS):
@@ -86,7 +87,8 @@ class FlowMatching(LightningModule):
 
     def training_step(self, batch: list[Tensor], batch_idx: int) -> Tensor:
         (clips,) = batch
-        # The ranks that share a clip draw the same noise, and each replica draws its own.
+        # Ranks that share a clip must sample the same noise, but each replica needs different
+        # noise.
         seed = hash((self.sampler.rank, self.global_step, batch_idx))  # 4
         loss = flow_matching_loss(self.model, clips, seed)
         self.log("loss", loss, prog_bar=True, sync_dist=True)
@@ -100,7 +102,7 @@ class FlowMatching(LightningModule):
 
 
 class History(Callback):
-    """Records the loss of every step."""
+    """Records the loss at every step."""
 
     def __init__(self) -> None:
         self.losses: list[float] = []
@@ -110,7 +112,7 @@ class History(Callback):
 
 
 def make_clips(count: int) -> Tensor:
-    """Return clips of shape (1, FRAMES, SIZE, SIZE), in which a ball crosses the center."""
+    """Return clips of a ball crossing the center, each with shape (1, FRAMES, SIZE, SIZE)."""
     pixels = torch.linspace(-1, 1, SIZE)
     grid = torch.cartesian_prod(pixels, pixels).view(SIZE, SIZE, 2)
     times = torch.linspace(-0.6, 0.6, FRAMES).view(FRAMES, 1, 1, 1)
@@ -142,7 +144,7 @@ def make_optimizer(model: nn.Module) -> torch.optim.Optimizer:
 def train_single_process(
     model: nn.Module, data: TensorDataset, replicas: int, device: torch.device
 ) -> list[float]:
-    """Train the unconverted model on the batches and the noise of all replicas."""
+    """Train the original model on every replica's batches and noise, without sharding."""
     optimizer = make_optimizer(model)
     loaders = [
         DataLoader(data, BATCH_SIZE, sampler=DistributedSampler(data, replicas, replica))
@@ -152,7 +154,7 @@ def train_single_process(
     for step, batches in enumerate(zip(*loaders, strict=True)):
         losses = []
         for replica, (clips,) in enumerate(batches):
-            seed = hash((replica, step, step))  # There is one epoch, so batch_idx is the step.
+            seed = hash((replica, step, step))  # There's only one epoch, so batch_idx == step.
             losses.append(flow_matching_loss(model, clips.to(device), seed))
         loss = torch.stack(losses).mean()
         optimizer.zero_grad()
