@@ -180,7 +180,7 @@ class Split:
         return int(own_lengths.sum())
 
     def sliced(self, rows: range) -> Split:
-        """Return the split after slicing out ``rows``. The step must be positive."""
+        """Return the split of a slice that keeps only ``rows``. The step must be positive."""
         # Each new bound is the number of selected rows before the old bound. For example, when
         # selecting rows 1, 3 and 5, the bounds 0, 4, 8 are at distances -1, 3, 7 from the start.
         # That's 0, 2, 4 steps, which we clip to 0, 2, 3.
@@ -344,7 +344,7 @@ class Layout:
         return self
 
     def extended(self, other: Layout) -> Layout:
-        """Add each split from ``other`` unless its dimension or a mesh axis is already in use."""
+        """Add each of ``other``'s splits, unless its dimension or mesh axes are already in use."""
         if other is self or other.exchange is not self.exchange:
             return self
         added = {}

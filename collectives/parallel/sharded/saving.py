@@ -1,7 +1,7 @@
 """Saves memory by rebuilding a tensor from its source in backward, if that's cheap to do.
 
-``torch.utils.checkpoint`` can do this too, but its host overhead is higher than everything else in
-a convolution.
+``torch.utils.checkpoint`` can do this too, but it would take more host time than the rest of a
+convolution call.
 """
 
 from __future__ import annotations

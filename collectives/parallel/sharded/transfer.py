@@ -116,9 +116,10 @@ def memory_format_of(local: Tensor) -> torch.memory_format:
 def _gather_rows(exchange: Exchange, local: Tensor, dim: int, split: Split) -> Tensor:
     """Gather all rows along ``dim``.
 
-    We start with the last mesh axis so that the rows arrive sorted by owner. For example, on a 2 x
-    2 mesh with counts ``[[1, 2], [3, 4]]``, the first two ranks gather chunks of sizes ``[1, 2]``
-    and the other two gather ``[3, 4]``. Then all ranks gather ``[3, 7]`` along the first axis.
+    We start with the last mesh axis so that the rows arrive sorted by owner. For example, on a
+    2 x 2 mesh with counts ``[[1, 2], [3, 4]]``, the first two ranks gather chunks of sizes
+    ``[1, 2]`` and the other two gather ``[3, 4]``. Then all ranks gather ``[3, 7]`` along the first
+    axis.
     """
     group = split.group
     counts = np.reshape(split.counts, group.shape)
@@ -270,8 +271,8 @@ def _take(x: Tensor, dim: int, starts: Integers, lengths: Integers) -> Tensor:
         return torch.cat(chunks, dim)
 
     # All rows in a run move by the same distance. For example, a run of 2 rows starting at 5 and a
-    # run of 3 rows starting at 0 end up at 0 and 2. The distances are 5 and -2, so the index is [0,
-    # 1, 2, 3, 4] + [5, 5, -2, -2, -2].
+    # run of 3 rows starting at 0 end up at 0 and 2. The distances are 5 and -2, so the index is
+    # [0, 1, 2, 3, 4] + [5, 5, -2, -2, -2].
     run_distances = starts - _starts(lengths)
     row_distances = np.repeat(run_distances, lengths)
     rows = np.arange(total) + row_distances

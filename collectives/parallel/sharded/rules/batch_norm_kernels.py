@@ -3,7 +3,7 @@
 Each rank's shard has shape ``(N, C, ...)``. All statistics, sums and parameters have shape ``(C,)``
 and at least float32 precision. ``invstd`` is ``1 / sqrt(variance + eps)``.
 
-PyTorch only has kernels for these steps on CUDA, so we run a self-check the first time they're
+PyTorch only has kernels for these steps on CUDA, where we run a self-check the first time they're
 used. If it fails, we fall back to ordinary operators. Both implementations follow the same steps,
 so the ranks' communication matches no matter which one each rank uses.
 """

@@ -308,8 +308,8 @@ class _Moments(torch.autograd.Function):
         x, mean = ctx.saved_tensors
         count = x.numel() // x.shape[1]
 
-        # The moments' contribution to the gradient is (grad_mean + 2 * grad_var * (x - mean)) /
-        # count, which we write as slope * x + offset.
+        # The moments' contribution to the gradient is
+        # (grad_mean + 2 * grad_var * (x - mean)) / count, which we write as slope * x + offset.
         slope = torch.zeros_like(mean) if grad_var is None else 2 * grad_var / count
         offset = -slope * mean
         if grad_mean is not None:
@@ -340,7 +340,7 @@ class _Affine(torch.autograd.Function):
         if grad is None:
             return (None,) * 5
         x, center, scale = ctx.saved_tensors
-        # Avoid the kernel here, because its double backward assumes that the statistics are local.
+        # With create_graph=True, avoid the kernel. Its double backward assumes local statistics.
         if torch.is_grad_enabled():
             other_dims = non_channel_dims(x)
             centered = x - per_channel(center, x)
@@ -370,7 +370,7 @@ def _fits_fused_kernels(x: Tensor, arguments: Sequence[Tensor | None], eps: floa
     """Return whether we can use ``_FusedBatchNorm``. Its kernels don't validate their arguments."""
     if not x.is_cuda or not x.is_floating_point():
         return False
-    # If a channel were constant within a shard, that shard's invstd would be infinite.
+    # Without a positive eps, a channel that's constant within a shard has an infinite invstd there.
     if eps <= 0:
         return False
     channel_count = x.shape[1]

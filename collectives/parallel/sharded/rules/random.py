@@ -20,7 +20,7 @@ aten = torch.ops.aten
 
 @function_rule(F.dropout)
 def _dropout(_: Function, x: Tensor, p: float, *, training: bool, inplace: bool) -> Tensor:
-    """Sample a separate mask for each shard, since dropout is applied to large activations."""
+    """Sample each shard's mask separately, since a mask for the full activation would be large."""
     layout = layout_of(x)
     # In the other cases, PyTorch doesn't sample a mask, and the operators it uses stay sharded.
     require(training, "training=True")

@@ -89,7 +89,7 @@ def _view_geometry(func: Operator, base: Geometry, *args: object, **kwargs: obje
 
 
 def _narrow_before_select(x: Tensor, dim: int, index: int) -> tuple[Tensor, tuple[int, int]]:
-    """Slice out the row before ``select``, so that reading the view only gathers that row."""
+    """Narrow ``x`` to one row before ``select``, so that reading the view only gathers that row."""
     if not is_sharded_along(x, negative_dim(x, dim)):
         return x, (dim, index)
     stop: int | None = index + 1
