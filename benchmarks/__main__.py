@@ -1,4 +1,4 @@
-"""Run the benchmarks, and update benchmarks/README.md or, on GPUs, write a report.
+"""Run the benchmarks and update benchmarks/README.md. On GPUs, write a separate report instead.
 
 Each suite is a module with a ``report()`` function that returns Markdown. Timings are reported but
 never asserted, because they depend on the load of the machine.
@@ -21,7 +21,8 @@ import torch
 from .harness import GPU_VARIABLE, RESULTS, TINY_VARIABLE, NotMeasuredError
 from .machine import describe_gpu_machine
 
-# "latency" times an emulated network between emulated hosts, so GPUs would add nothing to it.
+# "latency" measures an emulated network between emulated nodes, so there's no point in running it
+# on GPUs.
 GPU_SUITES = ["exchange", "halos", "losses", "context", "domain", "safeguards"]
 # The first two suites fork this process, so they must run before it starts any threads.
 TIMED_SUITES = ["latency", "large_jobs", "step", "jitter", "functional", *GPU_SUITES]
@@ -30,7 +31,7 @@ COUNTED_SUITES = ["bytecodes", "scale", "host"]  # Their results do not depend o
 
 
 def main() -> None:
-    """Run the suites that are named on the command line."""
+    """Run the suites given on the command line."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks", description=__doc__)
     parser.add_argument(
         "suites",
@@ -71,14 +72,14 @@ def main() -> None:
 def check_suites(
     parser: argparse.ArgumentParser, suites: Sequence[str], known: Sequence[str]
 ) -> None:
-    """Exit with a usage message if a suite is not known."""
+    """Exit with a usage message if any of the suites is unknown."""
     unknown = set(suites) - set(known)
     if unknown:
         parser.error(f"expected suites from {known}, got {sorted(unknown)}")
 
 
 def run_suite(suite: str) -> str:
-    """Run a suite, and print and return its Markdown."""
+    """Run a suite, print its Markdown and return it."""
     print(f"Running {suite} ...", flush=True)
     start = time.monotonic()
     module = import_module(f"benchmarks.suites.{suite}")
@@ -89,7 +90,7 @@ def run_suite(suite: str) -> str:
 
 
 def update_docs(suites: Sequence[str]) -> None:
-    """Run the suites, and replace their sections in benchmarks/README.md."""
+    """Run the suites and update their sections in benchmarks/README.md."""
     machine = f"{platform.system()} {platform.machine()} with {os.cpu_count()} CPU cores"
     for suite in suites:
         try:
@@ -104,7 +105,7 @@ def update_docs(suites: Sequence[str]) -> None:
 
 
 def replace_section(suite: str, text: str) -> None:
-    """Replace the text between the two markers of a suite in benchmarks/README.md."""
+    """Replace the text between a suite's begin and end markers in benchmarks/README.md."""
     begin = f"<!-- begin {suite} -->"
     end = f"<!-- end {suite} -->"
     before, rest = RESULTS.read_text(encoding="utf-8").split(begin)
@@ -113,7 +114,7 @@ def replace_section(suite: str, text: str) -> None:
 
 
 def write_gpu_report(suites: Sequence[str], file: Path) -> list[str]:
-    """Run the suites on GPUs, write one page with their results, and return those that failed."""
+    """Run the suites on GPUs, write the results to ``file`` and return the suites that failed."""
     sections = ["# Benchmarks of torch-collectives on GPUs", describe_gpu_machine()]
     failed = []
     for suite in suites:
@@ -126,7 +127,7 @@ def write_gpu_report(suites: Sequence[str], file: Path) -> list[str]:
             print(text, file=sys.stderr)
             failed.append(suite)
         sections.append(f"## {suite}\n\n{text}")
-        # The file is written after each suite, so that it survives a hang in a later one.
+        # Write the file after every suite, so that the results aren't lost if a later suite hangs.
         file.write_text("\n\n".join(sections) + "\n", encoding="utf-8")
     print(f"Wrote {file}. Please attach it to an issue.")
     return failed

@@ -1,4 +1,4 @@
-"""Describes the hardware and the software at the top of a GPU report."""
+"""Describes the hardware and software for the header of a GPU report."""
 
 from __future__ import annotations
 
@@ -18,8 +18,9 @@ PACKAGES = ("torch", "torch-collectives", "lightning", "transformers")
 
 
 def describe_gpu_machine() -> str:
-    """Return Markdown that lists the GPUs, their connections and the versions."""
-    # A rank asks, because a CUDA context in this process would take memory from the benchmarks.
+    """Return Markdown listing the GPUs, how they're connected and the software versions."""
+    # Query CUDA from a subprocess. A CUDA context in this process would take GPU memory away from
+    # the benchmarks.
     (facts,) = run_ranks(1, _cuda_facts)
     facts["Host"] = f"{platform.system()} {platform.machine()}, {os.cpu_count()} CPU cores"
     facts["Python"] = platform.python_version()
@@ -55,7 +56,7 @@ def _cuda_facts() -> dict[str, str]:
 
 
 def _topology() -> str:
-    """Return how the GPUs are connected, or an empty string if the driver's tool is missing."""
+    """Return the GPU interconnect topology, or an empty string if nvidia-smi is missing."""
     if shutil.which("nvidia-smi") is None:
         return ""
     command = ["nvidia-smi", "topo", "--matrix"]

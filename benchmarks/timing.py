@@ -9,7 +9,7 @@ import torch
 
 from collectives import Exchange
 
-# These bound the number of calls per measurement.
+# Bounds on the number of calls per measurement.
 _MIN_CALLS = 2
 _MAX_CALLS = 1000
 
@@ -30,7 +30,8 @@ def race(
         exchange: An Exchange over the participating ranks.
         calls: The functions to time, by name.
         rounds: The number of measurements per function.
-        seconds: The target duration of one measurement, which makes 2 to 1,000 calls.
+        seconds: The target duration of each measurement. A measurement always makes between 2 and
+            1,000 calls.
 
     Returns:
         For each function and round, the mean seconds per call on the slowest rank.
@@ -51,9 +52,9 @@ def race(
 
 
 def _time_call(exchange: Exchange, call: Callable[[], object], count: int) -> float:
-    """Return the mean seconds of ``count`` calls on the slowest rank.
+    """Return the slowest rank's mean time over ``count`` calls, in seconds.
 
-    A median would hide what only some calls pay, such as the collection of garbage.
+    We use the mean because a median would hide occasional costs, such as garbage collection.
     """
     call()  # An untimed call absorbs the skew between ranks.
     start = time.perf_counter()

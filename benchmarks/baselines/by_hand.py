@@ -1,6 +1,7 @@
-"""What a specialist would write with plain torch.distributed, for equal shards on CUDA devices.
+"""Baselines that an expert might write in plain torch.distributed, for equal-sized CUDA shards.
 
-Nothing here checks its arguments or its peers. All functions use the default process group.
+These functions don't validate their arguments or check that the peers make matching calls. They all
+use the default process group.
 """
 
 from __future__ import annotations
@@ -22,13 +23,13 @@ Pair = tuple[Tensor, Tensor]
 
 
 class FunctionContext(Protocol):
-    """What the autograd functions below use of their first argument."""
+    """The parts of ``ctx`` that the autograd functions below use."""
 
     saved_tensors: tuple[Tensor, ...]
     width: int
 
     def save_for_backward(self, *tensors: Tensor) -> None:
-        """Keep tensors for the backward pass."""
+        """Save tensors for the backward pass."""
 
 
 def _neighbors() -> tuple[int, int]:
@@ -37,11 +38,11 @@ def _neighbors() -> tuple[int, int]:
     return (rank - 1) % size, (rank + 1) % size
 
 
-# ---- The exchange with both neighbors ------------------------------------------------------------
+# ---- Exchanging with both neighbors --------------------------------------------------------------
 
 
 def swap(to_left: Tensor, to_right: Tensor) -> Pair:
-    """Return the tensors from the left and from the right neighbor."""
+    """Send a tensor to each neighbor and return the tensors received from the left and right."""
     left, right = _neighbors()
     from_left = torch.empty_like(to_right)
     from_right = torch.empty_like(to_left)
@@ -57,7 +58,7 @@ def swap(to_left: Tensor, to_right: Tensor) -> Pair:
 
 
 class Swap(torch.autograd.Function):
-    """The differentiable form of :func:`swap`, as in open_clip."""
+    """A differentiable version of :func:`swap`, like the one in open_clip."""
 
     @staticmethod
     def forward(_ctx: FunctionContext, to_left: Tensor, to_right: Tensor) -> Pair:
@@ -66,7 +67,7 @@ class Swap(torch.autograd.Function):
 
     @staticmethod
     def backward(_ctx: FunctionContext, to_left: Tensor, to_right: Tensor) -> Pair:
-        """Return the gradients to their senders."""
+        """Send the gradients back to the ranks that the tensors came from."""
         return swap(to_left.contiguous(), to_right.contiguous())
 
 
@@ -74,7 +75,7 @@ class Swap(torch.autograd.Function):
 
 
 def _start_rotation(tensors: Sequence[Tensor]) -> Callable[[], list[Tensor]]:
-    """Send tensors to the right, and return a function that waits for those from the left."""
+    """Start sending tensors right, and return a function that waits for the left neighbor's."""
     left, right = _neighbors()
     results = [torch.empty_like(x) for x in tensors]
     sends = [dist.P2POp(dist.isend, x, right) for x in tensors]
@@ -90,10 +91,11 @@ def _start_rotation(tensors: Sequence[Tensor]) -> Callable[[], list[Tensor]]:
 
 
 def _visible_tokens(hop: int, num_tokens: int) -> tuple[slice, slice]:
-    """Return which queries attend to which keys of the block that has made ``hop`` hops.
+    """Return the slices of queries and keys to use for the block that arrives after ``hop`` hops.
 
-    Of 4 chunks on 2 ranks, rank 0 holds 0 and 3, and rank 1 holds 1 and 2. So all queries of rank 1
-    see the first half of rank 0's keys, and the second half of rank 0's queries sees all of rank 1.
+    For example, with 4 chunks on 2 ranks, rank 0 has chunks 0 and 3, and rank 1 has chunks 1 and 2.
+    All of rank 1's queries attend to the first half of rank 0's keys, and the second half of rank
+    0's queries attend to all of rank 1's keys.
     """
     everything = slice(None)
     half = num_tokens // 2
@@ -105,7 +107,7 @@ def _visible_tokens(hop: int, num_tokens: int) -> tuple[slice, slice]:
 
 
 def _pass_around(block: Tensor) -> Iterator[Tensor]:
-    """Yield the block of each rank, while that of the next one is arriving."""
+    """Yield each rank's block in turn, receiving the next block in the background."""
     for _ in range(dist.get_world_size() - 1):
         wait_for_block = _start_rotation([block])
         yield block
@@ -114,11 +116,11 @@ def _pass_around(block: Tensor) -> Iterator[Tensor]:
 
 
 class ZigzagRingAttention(torch.autograd.Function):
-    """The algorithm of ring-flash-attention: one call of FlashAttention-2 for each hop."""
+    """The ring-flash-attention algorithm, which makes one FlashAttention-2 call per hop."""
 
     @staticmethod
     def forward(ctx: FunctionContext, query: Tensor, key: Tensor, value: Tensor) -> Tensor:
-        """Attend to each block, and merge the results in float32."""
+        """Attend to each block and merge the results in float32."""
         flash_attention = aten._scaled_dot_product_flash_attention
         blocks = _pass_around(torch.stack([key, value]))
         local_block = next(blocks)
@@ -140,7 +142,7 @@ class ZigzagRingAttention(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: FunctionContext, grad: Tensor) -> tuple[Tensor, ...]:
-        """Pass the blocks around again, each followed by the sum of its gradients so far."""
+        """Pass the blocks around the ring again, each followed by its accumulated gradients."""
         query, block, output, lse, seed, offset = ctx.saved_tensors
 
         def gradients(hop: int, block: Tensor) -> Sequence[Tensor]:
@@ -174,7 +176,7 @@ class ZigzagRingAttention(torch.autograd.Function):
         size = dist.get_world_size()
         for hop in range(1, size):
             (block,) = upcoming
-            # One call of NCCL carries this block and the gradients of the previous block.
+            # Send this block and the previous block's gradients in a single NCCL call.
             wait = _start_rotation([sums, block] if hop < size - 1 else [sums])
             rows, columns = _visible_tokens(hop, query.size(2))
             block_grad_query, *block_grads = gradients(hop, block)
@@ -203,7 +205,7 @@ class AllToAll(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: FunctionContext, grad: Tensor) -> Tensor:
-        """Exchange their gradients in the same way."""
+        """Exchange the gradient's rows in the same way."""
         return AllToAll.forward(ctx, grad)
 
 
@@ -211,9 +213,9 @@ _all_to_all: Callable[[Tensor], Tensor] = AllToAll.apply
 
 
 def _split_by_heads(*tensors: Tensor, order: Tensor | None = None) -> Sequence[Tensor]:
-    """Trade all heads of this rank's tokens for this rank's heads of all tokens, in one call.
+    """Switch from sharding by token to sharding by head, using one all-to-all for all tensors.
 
-    The results have the shape ``(token, head, dim)``. ``order`` rearranges their tokens.
+    The results have shape ``(token, head, dim)``. If ``order`` is given, it reorders the tokens.
     """
     size = dist.get_world_size()
     by_rank = [x.squeeze(0).unflatten(0, (size, -1)).transpose(1, 2) for x in tensors]
@@ -225,7 +227,7 @@ def _split_by_heads(*tensors: Tensor, order: Tensor | None = None) -> Sequence[T
 
 
 def _split_by_tokens(by_token: Tensor) -> Tensor:
-    """Reverse :func:`_split_by_heads` for one tensor."""
+    """Undo :func:`_split_by_heads` for a single tensor."""
     by_rank = by_token.unflatten(0, (dist.get_world_size(), -1))  # (rank, token, head, dim)
     received = _all_to_all(by_rank)
     by_token = received.transpose(0, 1).flatten(1, 2)
@@ -238,7 +240,7 @@ def causal_attention(query: Tensor, key: Tensor, value: Tensor) -> Tensor:
 
 
 def ulysses_attention(query: Tensor, key: Tensor, value: Tensor) -> Tensor:
-    """Compute attention with the algorithm of DeepSpeed Ulysses."""
+    """Compute attention using the DeepSpeed Ulysses algorithm."""
     inputs = [x.transpose(0, 1)[None] for x in _split_by_heads(query, key, value)]
     return _split_by_tokens(causal_attention(*inputs).squeeze(0).transpose(0, 1))
 
@@ -247,7 +249,7 @@ class PackedUlyssesAttention:
     """Ulysses attention with one variable-length call for all documents.
 
     Args:
-        positions: The position of each token, in the order of the ranks' shards.
+        positions: Each token's position in the full sequence, listed shard by shard in rank order.
         lengths: The length of each document.
     """
 
@@ -259,7 +261,7 @@ class PackedUlyssesAttention:
         self._longest = int(lengths.max())
 
     def __call__(self, query: Tensor, key: Tensor, value: Tensor) -> Tensor:
-        """Attend causally within each document."""
+        """Compute causal attention within each document."""
         inputs = _split_by_heads(query, key, value, order=self._to_text_order)
         output, *_ = aten._flash_attention_forward(
             *inputs,
@@ -275,12 +277,12 @@ class PackedUlyssesAttention:
         return _split_by_tokens(output)
 
 
-# ---- Images that are split by rows, in the channels-last format ----------------------------------
+# ---- Channels-last images, sharded by rows -------------------------------------------------------
 
 
 def _swap_edges(x: Tensor, width: int) -> Pair:
-    """Send the outer rows of an image to the neighbors, and return the rows above and below it."""
-    pixels = x.movedim(1, -1)  # In this order, the channels-last format is contiguous.
+    """Send a shard's edge rows to the neighbors and return the rows just above and below it."""
+    pixels = x.movedim(1, -1)  # Channels-last tensors are contiguous in this dim order.
     top = pixels[:, :width].contiguous()
     bottom = pixels[:, -width:].contiguous()
     above, below = swap(top, bottom)
@@ -292,7 +294,7 @@ def _swap_edges(x: Tensor, width: int) -> Pair:
 
 
 class Halo(torch.autograd.Function):
-    """Pads a shard with the rows of its neighbors, and with zeros at the image's edges."""
+    """Pads a shard with its neighbors' rows, or with zeros at the edges of the image."""
 
     @staticmethod
     def forward(ctx: FunctionContext, x: Tensor, width: int) -> Tensor:
@@ -303,7 +305,7 @@ class Halo(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: FunctionContext, grad: Tensor) -> tuple[Tensor, None]:
-        """Add the gradients of the neighbors' halos to the rows that they came from."""
+        """Add the gradients of the neighbors' halos to the rows those halos were copied from."""
         width = ctx.width
         from_above, from_below = _swap_edges(grad, width)
         inner = grad[:, :, width:-width].clone(memory_format=torch.channels_last)
@@ -313,13 +315,13 @@ class Halo(torch.autograd.Function):
 
 
 class BatchNorm(torch.autograd.Function):
-    """The kernels of ``nn.SyncBatchNorm``, without its host sync."""
+    """Runs the same kernels as ``nn.SyncBatchNorm``, but without the host sync."""
 
     @staticmethod
     def forward(
         ctx: FunctionContext, x: Tensor, weight: Tensor, bias: Tensor, module: nn.BatchNorm2d
     ) -> Tensor:
-        """Gather the statistics of all ranks, and normalize with them."""
+        """Gather the statistics from all ranks and use them to normalize the input."""
         channels = x.size(1)
         mean, invstd = torch.batch_norm_stats(x, module.eps)
         count = mean.new_full((1,), x.numel() // channels)
@@ -341,7 +343,7 @@ class BatchNorm(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: FunctionContext, grad: Tensor) -> tuple[Tensor | None, ...]:
-        """Add up the two sums that the gradient of the input needs from all ranks."""
+        """Compute the gradients, all-reducing the two sums that the input gradient depends on."""
         x, weight, mean, invstd, counts = ctx.saved_tensors
         *local_sums, grad_weight, grad_bias = torch.batch_norm_backward_reduce(
             grad, x, mean, invstd, weight, input_g=True, weight_g=True, bias_g=True
@@ -368,7 +370,7 @@ def _normalize(module: nn.BatchNorm2d, x: Tensor) -> Tensor:
 
 
 def split_by_rows(model: nn.Module) -> None:
-    """Make the layers of a ResNet work on shards. Its pooling follows a ReLU, so zeros can pad."""
+    """Make a ResNet's layers work on shards. Pooling follows a ReLU, so zero padding is safe."""
     for module in model.modules():
         if isinstance(module, nn.BatchNorm2d):
             module.forward = partial(_normalize, module)  # type: ignore[method-assign]
@@ -394,7 +396,7 @@ def _all_gather(x: Tensor) -> Tensor:
 
 
 class AllGather(torch.autograd.Function):
-    """Concatenates the matrices of all ranks."""
+    """Concatenates the matrices from all ranks."""
 
     @staticmethod
     def forward(_ctx: FunctionContext, x: Tensor) -> Tensor:
@@ -403,7 +405,7 @@ class AllGather(torch.autograd.Function):
 
     @staticmethod
     def backward(_ctx: FunctionContext, grad: Tensor) -> Tensor:
-        """Add up all ranks' gradients of this rank's rows."""
+        """Sum the gradients for this rank's rows across all ranks."""
         if grad.is_cpu:
             return messages.reduce_scatter(grad.contiguous())
         result = grad.new_empty(len(grad) // dist.get_world_size(), grad.size(1))
@@ -420,7 +422,7 @@ def _local_labels(image: Tensor) -> Tensor:
 
 
 def infonce_loss(image: Tensor, text: Tensor, scale: Tensor) -> Tensor:
-    """Compute the cross-entropy of the local images against the texts of all ranks."""
+    """Compute the cross-entropy of the local images against the texts from all ranks."""
     return cross_entropy(scale * image @ _gather_with_grad(text).T, _local_labels(image))
 
 
@@ -434,9 +436,10 @@ def clip_loss(image: Tensor, text: Tensor, scale: Tensor) -> Tensor:
 
 
 def clip_loss_with_shared_logits(image: Tensor, text: Tensor, scale: Tensor) -> Tensor:
-    """Compute :func:`clip_loss` with half of the matrix multiplications, but a second gather.
+    """Compute :func:`clip_loss` with half as many matmuls, at the cost of a second gather.
 
-    The logits of a text are a column of the images' logits, of which each rank has some rows.
+    Each text's logits are a column of the image logit matrix, which is sharded by rows across
+    ranks.
     """
     labels = _local_labels(image)
     logits = (scale * image @ _gather_with_grad(text).T).float()
@@ -447,7 +450,7 @@ def clip_loss_with_shared_logits(image: Tensor, text: Tensor, scale: Tensor) -> 
 
 
 def siglip_loss(image: Tensor, text: Tensor, scale: Tensor, bias: Tensor) -> Tensor:
-    """Compute the sigmoid loss of the local images against the texts of all ranks."""
+    """Compute the sigmoid loss of the local images against the texts from all ranks."""
     logits = scale * image @ _gather_with_grad(text).T + bias
     logits.diagonal(dist.get_rank() * len(image)).neg_()
     total: Tensor = softplus(logits).sum()

@@ -1,7 +1,7 @@
-"""The fastest plain torch.distributed code that we know: direct messages, without any checks.
+"""The fastest plain torch.distributed code we know of: direct messages with no checks.
 
-These baselines use the same tricks as the library. Small tensors for one peer share a message, and
-a collective on two ranks is one message in each direction.
+These baselines use the same tricks as the library. Small tensors going to the same peer are packed
+into one message, and a collective on two ranks takes just one message in each direction.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from .messages import post, wait_for
 
 Map = Callable[[Tensor], Tensor]
 
-_MAX_PACKED_BYTES = 2**18  # For larger tensors, a copy costs more than a second message.
+_MAX_PACKED_BYTES = 2**18  # Above this, packing costs more than sending a second message.
 
 
 class _Context(Protocol):
@@ -38,7 +38,7 @@ class _Linear(torch.autograd.Function):
 
 
 def differentiable(function: Map, adjoint: Map) -> Map:
-    """Return a linear function as one autograd node, whose backward pass is ``adjoint``."""
+    """Wrap a linear function in a single autograd node that uses ``adjoint`` as its backward."""
     return partial(_Linear.apply, function, adjoint)
 
 
@@ -51,13 +51,13 @@ def other_rank() -> int:
 
 
 def start_swap(outgoing: Tensor, incoming: Tensor) -> list[dist.Work]:
-    """Start to send a tensor to the peer, and to receive the peer's tensor."""
+    """Start sending a tensor to the peer and receiving one from it."""
     peer = other_rank()
     return post(sends=[(peer, outgoing.contiguous())], receives=[(peer, incoming)])
 
 
 def swap(to_left: Tensor, to_right: Tensor, out: Tensor | None = None) -> Pair:
-    """Return the tensors from the left and from the right neighbor, as the two rows of ``out``."""
+    """Exchange tensors with both neighbors, receiving into the two rows of ``out``."""
     if out is None:
         out = to_left.new_empty(2, *to_left.shape)
     from_left, from_right = out.unbind()
@@ -71,7 +71,7 @@ def swap(to_left: Tensor, to_right: Tensor, out: Tensor | None = None) -> Pair:
 
 
 class Swap(torch.autograd.Function):
-    """The differentiable form of :func:`swap`."""
+    """A differentiable version of :func:`swap`."""
 
     @staticmethod
     def forward(_ctx: object, to_left: Tensor, to_right: Tensor) -> Pair:
@@ -80,7 +80,7 @@ class Swap(torch.autograd.Function):
 
     @staticmethod
     def backward(_ctx: object, to_left: Tensor, to_right: Tensor) -> Pair:
-        """Return the gradients to their senders."""
+        """Send the gradients back to the ranks that the tensors came from."""
         return swap(to_left, to_right)
 
 

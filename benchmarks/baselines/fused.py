@@ -13,7 +13,7 @@ from .messages import all_gather, peers, post, wait_for
 
 
 def _gradients(ctx: FunctionContext, factor: Tensor) -> tuple[Tensor, ...]:
-    """Return the gradients of image, text and scale. Those for the peers travel meanwhile."""
+    """Return the image, text and scale gradients, overlapping communication with compute."""
     grad_logits, image, texts, scale = ctx.saved_tensors
     scaled = image * (scale * factor)
     blocks = grad_logits.T.chunk(dist.get_world_size())
@@ -41,7 +41,7 @@ class _Clip(torch.autograd.Function):
         # Build the gradient of both cross-entropies with respect to the logits in place.
         grad_logits = logits.softmax(1)
         row_lse = logits.amax(1) - grad_logits.amax(1).log()
-        # The logits of a text are a column, of which each rank has some rows.
+        # Each text's logits form a column, which is spread across the ranks.
         peaks = logits.amax(0, keepdim=True)
         weights = logits.sub_(peaks).exp_()
         column_lse = all_gather(weights.sum(0).log() + peaks).logsumexp(0)
@@ -52,7 +52,7 @@ class _Clip(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: FunctionContext, grad: Tensor) -> tuple[Tensor, ...]:
-        # This assumes that all ranks give their losses the same weight, as under DDP.
+        # Assumes that every rank's loss has the same weight, as it does under DDP.
         return _gradients(ctx, grad / (2 * len(ctx.saved_tensors[0])))
 
 

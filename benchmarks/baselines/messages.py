@@ -1,4 +1,4 @@
-"""Direct messages for the baselines. On few ranks, they beat gloo's collectives."""
+"""Direct messages for the baselines. With only a few ranks, these beat gloo's collectives."""
 
 from __future__ import annotations
 
@@ -7,19 +7,20 @@ from collections.abc import Collection, Iterable, Sequence
 import torch.distributed as dist
 from torch import Tensor
 
-Messages = Collection[tuple[int, Tensor]]  # Pairs of a peer and a contiguous tensor.
+Messages = Collection[tuple[int, Tensor]]  # (peer, contiguous tensor) pairs.
 
 
 def post(*, sends: Messages = (), receives: Messages = (), tag: int = 0) -> list[dist.Work]:
-    """Post messages on the default group, and return their handles.
+    """Post messages on the default group and return their handles.
 
-    The receives come first, because gloo sends a message only after its receiver has asked for it.
+    Receives are posted first, because gloo doesn't send a message until the receiver is ready for
+    it.
     """
-    if any(x.is_cuda for _, x in sends):  # Outside of a batch, NCCL would deadlock.
+    if any(x.is_cuda for _, x in sends):  # NCCL would deadlock unless the calls are batched.
         operations = [dist.P2POp(dist.irecv, x, src) for src, x in receives]
         operations += [dist.P2POp(dist.isend, x, dst) for dst, x in sends]
         return dist.batch_isend_irecv(operations)
-    group = dist.group.WORLD  # Its methods skip the checks of dist.irecv and dist.isend.
+    group = dist.group.WORLD  # Calling the group directly skips the checks in dist.irecv/isend.
     assert group is not None
     works = [group.recv([x], src, tag) for src, x in receives]
     return works + [group.send([x], dst, tag) for dst, x in sends]
@@ -38,7 +39,7 @@ def peers() -> list[int]:
 
 
 def all_gather(x: Tensor, lengths: Sequence[int] | None = None, tag: int = 0) -> Tensor:
-    """Concatenate the tensors of all ranks. Their lengths are equal by default."""
+    """Concatenate the tensors from all ranks. Without ``lengths``, they must be equal-sized."""
     lengths = lengths or [len(x)] * dist.get_world_size()
     result = x.new_empty(sum(lengths), *x.shape[1:])
     chunks = result.split_with_sizes(lengths)
@@ -50,7 +51,7 @@ def all_gather(x: Tensor, lengths: Sequence[int] | None = None, tag: int = 0) ->
 
 
 def reduce_scatter(x: Tensor) -> Tensor:
-    """Return this rank's rows of the sum over all ranks."""
+    """Sum ``x`` across all ranks and return this rank's chunk of the result."""
     chunks = x.chunk(dist.get_world_size())
     total = chunks[dist.get_rank()]
     receives = [(peer, total.new_empty(total.shape)) for peer in peers()]

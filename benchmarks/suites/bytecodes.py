@@ -1,7 +1,7 @@
-"""Counts the bytecodes that the library runs in one step, which a busy machine does not change.
+"""Counts the bytecodes the library executes per step, a measure unaffected by machine load.
 
-A small call has no hot spot, so its time follows this count. The following command prints each
-Python call of a job with its bytecodes, to show where they are spent::
+Small calls have no hot spot, so their run time tracks this count. To see where the bytecodes are
+spent, run this command, which prints the count for every Python call in a job::
 
     python -m benchmarks.suites.bytecodes exchange
 """
@@ -36,12 +36,12 @@ from .step import BATCH_SIZE, ExchangeModel
 
 ROOT = Path(__file__).parents[2]
 LIBRARY = (str(ROOT / "collectives"), str(ROOT / "adapters"))
-WARM_UP_STEPS = 15  # Some safeguards run only in the first steps.
+WARM_UP_STEPS = 15  # Some safeguards only run during the first few steps.
 
 
 @dataclass
 class Entry:
-    """One call of a Python function, and the bytecodes that the function has run itself."""
+    """A Python function call and the number of bytecodes it executed, excluding its callees."""
 
     depth: int
     file: str
@@ -50,10 +50,10 @@ class Entry:
 
 
 class Ledger:
-    """Records the functions of the library, and all that they call.
+    """Records calls to the library's functions and to everything they call.
 
-    The ledger leaves out the loop that polls for an envelope, whose number of iterations depends on
-    when the peer arrives.
+    Calls made while polling for an envelope are excluded, because the number of iterations depends
+    on when the peer arrives.
     """
 
     def __init__(self) -> None:
@@ -61,13 +61,13 @@ class Ledger:
         self._running: list[Entry] = []
 
     def start(self) -> None:
-        """Begin to record this thread."""
-        gc.disable()  # A collection would run the finalizers of earlier steps.
+        """Start recording this thread."""
+        gc.disable()  # Garbage collection would run finalizers left over from earlier steps.
         sys._getframe().f_trace_opcodes = True  # Python 3.12 needs this before settrace.
         sys.settrace(self._on_call)
 
     def stop(self) -> None:
-        """End the recording."""
+        """Stop recording."""
         sys.settrace(None)
         gc.enable()
 
@@ -92,7 +92,7 @@ class Ledger:
 
 
 def record(step: Callable[[], object]) -> list[Entry]:
-    """Return the ledger of a step in the steady state."""
+    """Warm up, then return the calls recorded during one step."""
     for _ in range(WARM_UP_STEPS):
         step()
     ledger = Ledger()
@@ -103,7 +103,7 @@ def record(step: Callable[[], object]) -> list[Entry]:
 
 
 def exchange_job(*, new_shapes: bool = False) -> list[Entry]:
-    """Record an exchange with both neighbors, the join and the backward pass."""
+    """Record an exchange with both neighbors, including ``join`` and the backward pass."""
     ring = Exchange(Ring, RawDDPAdapter())
     lengths = itertools.count(128 - WARM_UP_STEPS) if new_shapes else itertools.repeat(128)
 
@@ -116,7 +116,7 @@ def exchange_job(*, new_shapes: bool = False) -> list[Entry]:
 
 
 def collective_job(collective: Callable[[torch.Tensor], torch.Tensor]) -> list[Entry]:
-    """Record both passes of a function of ``functional``."""
+    """Record the forward and backward passes of a ``functional`` collective."""
     x = torch.ones(128, requires_grad=True)
     return record(lambda: collective(x * 2).sum().backward())
 
@@ -125,7 +125,7 @@ def trainer_job() -> list[Entry]:
     """Record one batch of the tiny model under a Trainer with DDP."""
     warnings.simplefilter("ignore")
     logging.disable(logging.INFO)
-    os.environ["LOCAL_RANK"] = str(dist.get_rank())  # This tells Lightning not to launch.
+    os.environ["LOCAL_RANK"] = str(dist.get_rank())  # Stops Lightning from spawning ranks.
     ledger = Ledger()
 
     def on_batch_start(*arguments: object) -> None:
@@ -154,12 +154,12 @@ JOBS: dict[str, tuple[str, Callable[[], list[Entry]]]] = {
 
 
 def record_on_rank(names: list[str]) -> list[list[Entry]]:
-    """Run some jobs on this rank, and return their ledgers."""
+    """Run the given jobs on this rank and return the calls recorded for each."""
     return [JOBS[name][1]() for name in names]
 
 
 def report() -> str:
-    """Run all jobs, and return their table."""
+    """Run all jobs and return the results table."""
     ledgers, _ = run_ranks(2, record_on_rank, list(JOBS))
     rows = []
     for (title, _), entries in zip(JOBS.values(), ledgers, strict=True):
@@ -172,7 +172,7 @@ def report() -> str:
 
 
 def main() -> None:
-    """Print the ledger of the job that is named on the command line."""
+    """Print the calls recorded for the job given on the command line."""
     parser = argparse.ArgumentParser(
         prog="python -m benchmarks.suites.bytecodes", description=__doc__
     )

@@ -1,4 +1,4 @@
-"""Memory and time of a language model's training step on a long sequence, with context_parallel."""
+"""Measures the memory and time of a long-sequence LM training step with context_parallel."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ from ..harness import (
 if TYPE_CHECKING:
     from transformers import LlamaForCausalLM
 
-# "plain" and "chunked" run in one process, and the others are methods of context_parallel.
+# "plain" and "chunked" run in a single process. The others are context_parallel methods.
 Method = Literal["plain", "chunked", "ring", "ulysses"]
 LABELS: dict[Method, str] = {
     "plain": "plain loss",
@@ -50,11 +50,11 @@ LABELS: dict[Method, str] = {
     "ring": '`method="ring"`',
     "ulysses": '`method="ulysses"`',
 }
-MAX_PLAIN_SEQ_LEN = 8192  # The logits of twice as many tokens would take 10 GiB or more.
+MAX_PLAIN_SEQ_LEN = 8192  # With twice as many tokens, the logits would take 10 GiB or more.
 
 
 class Model(NamedTuple):
-    """The widths of a Llama, of which two layers are run."""
+    """The dimensions of a Llama model. We only run two of its layers."""
 
     description: str
     vocab_size: int
@@ -91,15 +91,16 @@ TOY = Model(
 
 
 class Sizes(NamedTuple):
-    """The sizes of the jobs.
+    """The problem sizes for the benchmark.
 
     Args:
-        model: The model of the first table.
-        seq_lens: Its sequence lengths.
-        world_sizes: The numbers of ranks that split a sequence.
-        chunk_size: The number of tokens for which the baseline computes logits at once.
-        attention_shape: The heads, tokens and head dimension of the second table.
-        document_lengths: The lengths of its packed documents.
+        model: The model used for the first table.
+        seq_lens: The sequence lengths to run that model on.
+        world_sizes: The numbers of ranks to split each sequence across.
+        chunk_size: How many tokens the baseline computes logits for at a time.
+        attention_shape: The number of heads, number of tokens and head dimension for the second
+            table.
+        document_lengths: The lengths of the packed documents in the second table.
     """
 
     model: Model
@@ -148,18 +149,18 @@ def _sizes() -> Sizes:
 
 
 class Job(NamedTuple):
-    """A training step."""
+    """The configuration of one training step to measure."""
 
     method: Method
     ranks: int
     seq_len: int
 
     def baseline(self) -> Job:
-        """Return the best way to run the whole sequence in one process."""
+        """Return the best single-process job for the full sequence."""
         return Job("chunked", ranks=1, seq_len=self.seq_len)
 
     def share(self) -> Job:
-        """Return the baseline for as many tokens as one rank holds."""
+        """Return the single-process job for just one rank's share of the tokens."""
         return Job("chunked", ranks=1, seq_len=self.seq_len // self.ranks)
 
 
@@ -216,12 +217,12 @@ def _measure_step(job: Job) -> Cost:
 
 
 def measure(job: Job) -> Cost:
-    """Run a job in new processes, whose allocators hold nothing from other jobs."""
+    """Run a job in fresh processes, so that memory cached by other jobs can't affect the result."""
     return worst(run_ranks(job.ranks, _measure_step, job, equalize=False))
 
 
 def _timed_jobs() -> list[Job]:
-    """Return the rows of the table."""
+    """Return one job for each row of the table."""
     sizes = _sizes()
     world_sizes = list(filter(fits, sizes.world_sizes))
     jobs = []
@@ -232,13 +233,13 @@ def _timed_jobs() -> list[Job]:
         jobs += [Job("ring", ranks, seq_len) for ranks in world_sizes]
         if on_gpus():
             jobs += [Job("ulysses", ranks, seq_len) for ranks in world_sizes]
-        elif seq_len == sizes.seq_lens[0]:  # On CPUs, further rows would take minutes.
+        elif seq_len == sizes.seq_lens[0]:  # On CPUs, any more rows would take minutes.
             jobs.append(Job("ulysses", ranks=2, seq_len=seq_len))
     return jobs
 
 
 def _measure_steps() -> dict[Job, Cost]:
-    """Measure the rows of the table, and the shorter sequences with which they are compared."""
+    """Measure each row of the table, plus the shorter sequences that the rows are compared with."""
     costs = {job: measure(job) for job in _timed_jobs()}
     shares = {job.share() for job in costs} - costs.keys()
     if on_gpus():
@@ -246,7 +247,7 @@ def _measure_steps() -> dict[Job, Cost]:
 
     only_plotted = {job._replace(method="plain") for job in shares}
     others = sorted(shares | only_plotted, key=lambda job: job.seq_len, reverse=True)
-    # Of these, only the memory is reported, so two can run at once.
+    # We only report memory for these jobs, so it's fine to run two at a time.
     with ThreadPoolExecutor(2) as pool:
         costs.update(zip(others, pool.map(measure, others), strict=True))
     return costs
@@ -324,7 +325,7 @@ def _plot(costs: Mapping[Job, Cost]) -> None:
 
 
 def _measure_attention() -> dict[str, Cost]:
-    """Return the cost of ring attention's forward and backward pass, by the label of its row."""
+    """Return the cost of ring attention's forward and backward passes, keyed by row label."""
     sizes = _sizes()
     exchange = Exchange(Ring, RawDDPAdapter())
     heads, seq_len, head_dim = sizes.attention_shape
@@ -340,7 +341,7 @@ def _measure_attention() -> dict[str, Cost]:
         )
         torch.autograd.grad(output.sum(), [query, key, value])
 
-    step(document_ids=None)  # A warm-up.
+    step(document_ids=None)  # Warm up.
     costs = {"unpacked": measure_cost(partial(step, document_ids=None))}
     for length in sizes.document_lengths:
         packed_step = partial(step, document_ids=positions // length)
@@ -367,8 +368,8 @@ def _attention_section() -> str:
 
 
 def report() -> str:
-    """Return tables that compare the ranks with one process. On CPUs, also plot the memory."""
-    # glibc otherwise keeps freed tensors of up to 32 MiB, which would count as memory in use.
+    """Return tables comparing multiple ranks with a single process. On CPUs, also plot memory."""
+    # By default, glibc holds on to freed tensors of up to 32 MiB, which would count as used memory.
     allocator_settings = {"MALLOC_MMAP_THRESHOLD_": str(MIB)}
     if on_gpus():
         allocator_settings = {}

@@ -1,4 +1,4 @@
-"""Memory and time of a ResNet-50 training step on large images, with domain_parallel."""
+"""Measures the memory and time of a large-image ResNet-50 training step with domain_parallel."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from ..harness import (
 
 
 class Sizes(NamedTuple):
-    """The size of the job. ``side`` is the height and the width of an image."""
+    """The problem size. Images are square, with ``side`` pixels per side."""
 
     world_sizes: Sequence[int]
     batch_size: int

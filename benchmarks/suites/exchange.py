@@ -44,7 +44,7 @@ from ..harness import (
 )
 from ..timing import format_duration, race
 
-# The names of the implementations.
+# Implementation names, used as column headings.
 BASELINE = "baseline"
 REPEAT = "baseline again (A/A)"
 SAME_HOST = "ours, same host"
@@ -61,7 +61,7 @@ SIZES = {
     "4 B": 4,
     "1 KiB": 2**10,
     "64 KiB": 2**16,
-    "256 KiB": 2**18,  # Two of these no longer fit into an envelope.
+    "256 KiB": 2**18,  # Two of these are too big to fit in one envelope.
     "1 MiB": 2**20,
     "8 MiB": 2**23,
     "64 MiB": 2**26,
@@ -83,8 +83,8 @@ class Job(NamedTuple):
     Args:
         title: The label of the row.
         baseline: The implementation in plain torch.distributed.
-        ours: The implementation with an Exchange.
-        others: Further implementations, by name.
+        ours: The implementation that uses an Exchange.
+        others: Any additional implementations, by name.
     """
 
     title: str
@@ -126,9 +126,9 @@ def measure_ring() -> dict[str, Times]:
 
 @torch.no_grad()
 def measure(topology: Ring | Mesh, jobs: Iterable[Job]) -> dict[str, Times]:
-    """Check that the implementations of each job agree, and then time them."""
+    """Check that each job's implementations agree, then time them."""
     exchanges = make_exchanges(topology)
-    referee = next(iter(exchanges.values()))  # Any of them can gather the times.
+    referee = next(iter(exchanges.values()))  # Any Exchange will do for gathering the times.
     results = {}
     for job in jobs:
         calls = {BASELINE: job.baseline, REPEAT: job.baseline}
@@ -140,7 +140,7 @@ def measure(topology: Ring | Mesh, jobs: Iterable[Job]) -> dict[str, Times]:
 
 
 def compare(title: str, calls: Mapping[str, Call], referee: Exchange) -> Times:
-    """Check that all calls return what the baseline does, and then time them."""
+    """Check that every call returns the same result as the baseline, then time the calls."""
     if dist.get_rank() == 0:
         print(f"  {title}", flush=True)
     expected = calls[BASELINE]()
@@ -152,13 +152,13 @@ def compare(title: str, calls: Mapping[str, Call], referee: Exchange) -> Times:
 
 
 def call_and_wait(call: Call) -> None:
-    """Call a function, and wait for the work that it has queued on the device."""
+    """Call a function and wait for the device to finish the work it queued."""
     call()
     synchronize()
 
 
 def make_exchanges(topology: Ring | Mesh) -> dict[str, Exchange]:
-    """Return an Exchange for each of our columns. Each has a process group of its own."""
+    """Return an Exchange for each "ours" column, each on a separate process group."""
     if on_gpus():
         return {
             OURS: Exchange(topology, RawDDPAdapter(dist.new_group())),
@@ -168,15 +168,15 @@ def make_exchanges(topology: Ring | Mesh) -> dict[str, Exchange]:
 
 
 def make_group(transport: str) -> dist.ProcessGroup:
-    """Return a new group of all ranks, which uses one of the ``TRANSPORTS``."""
+    """Create a group of all ranks that uses the given transport from ``TRANSPORTS``."""
     os.environ["COLLECTIVES_SAME_HOST"] = TRANSPORTS[transport]
     group: dist.ProcessGroup = dist.new_group()
-    functional.all_reduce(torch.zeros(1), group=group)  # It selects its transport on first use.
+    functional.all_reduce(torch.zeros(1), group=group)  # The first call locks in the transport.
     return group
 
 
 def format_results(results: Mapping[str, Times]) -> str:
-    """Return a table of the baseline's time, and of the other times relative to it."""
+    """Return a table showing the baseline's time and the other times as ratios to it."""
     names: list[str] = []
     for times in results.values():
         names += [name for name in times if name not in names]
@@ -212,7 +212,7 @@ def plot(results: Mapping[str, Times]) -> None:
         axes.loglog(sizes, medians, style, color=color, label=name.strip("`"), markersize=4)
         axes.fill_between(sizes, lowest, highest, color=color, alpha=0.12, linewidth=0)
     axes.minorticks_off()
-    # On a single line, the labels of neighboring sizes would overlap.
+    # Split each label over two lines so that adjacent labels don't overlap.
     axes.set_xticks(sizes, [title.replace(" ", "\n") for title in SIZES])
     axes.set_yticks([1e-5, 1e-4, 1e-3, 1e-2, 1e-1], ["10 µs", "100 µs", "1 ms", "10 ms", "100 ms"])
     axes.set(xlabel="message size per neighbor", ylabel="time per exchange")
@@ -221,16 +221,16 @@ def plot(results: Mapping[str, Times]) -> None:
 
 
 def filled(*shape: int) -> Tensor:
-    """Return a tensor on this rank's device, with values that differ between the ranks."""
+    """Return a tensor on this rank's device, filled with a different value on each rank."""
     return torch.full(shape, dist.get_rank() + 1, device=device(), dtype=dtype())
 
 
 def message(num_bytes: int) -> Tensor:
-    """Return a vector of the given size."""
+    """Return a vector that takes up ``num_bytes`` bytes."""
     return filled(num_bytes // dtype().itemsize)
 
 
-# ---- Two ranks, each of which is both the left and the right neighbor of the other ---------------
+# ---- Two ranks, so each rank's left and right neighbor are the same peer -------------------------
 
 
 def ring_jobs() -> Iterator[Job]:
@@ -245,7 +245,7 @@ def ring_jobs() -> Iterator[Job]:
 
 
 def exchange_job(title: str) -> Job:
-    """Return a job that sends a tensor of the size ``SIZES[title]`` to each neighbor."""
+    """Return a job that sends a tensor of ``SIZES[title]`` bytes to each neighbor."""
     to_left = message(SIZES[title])
     to_right = -to_left
     others: dict[str, Call] = {BATCHED: partial(by_hand.swap, to_left, to_right)}
@@ -261,7 +261,7 @@ def exchange_job(title: str) -> Job:
 
 
 def backward_job(title: str) -> Job:
-    """Like :func:`exchange_job`, but also return the gradients to their senders."""
+    """Like :func:`exchange_job`, but including the backward pass."""
     x = message(SIZES[title]).requires_grad_()
 
     @torch.enable_grad()
@@ -300,7 +300,7 @@ def many_tensors_job() -> Job:
 
 
 def ring_pass_job() -> Job:
-    """Return a job that multiplies the block of each rank by a matrix, during the transfer."""
+    """Return a job that multiplies each rank's block by a matrix, overlapped with the transfer."""
     mib = 1 if is_tiny() else 16
     block = message(mib * 2**20).view(-1, 1024)
     received = torch.empty_like(block)
@@ -319,7 +319,7 @@ def ring_pass_job() -> Job:
 
 
 def mpi_exchange(peer: int, to_left: Tensor, to_right: Tensor) -> Call:
-    """Return an MPI exchange that reuses its buffers. mpirun must have launched this process."""
+    """Return an MPI exchange that reuses its buffers. Only works under mpirun."""
     from mpi4py import MPI as mpi  # noqa: N811
 
     ranks = mpi.COMM_WORLD
@@ -337,7 +337,7 @@ def mpi_exchange(peer: int, to_left: Tensor, to_right: Tensor) -> Call:
     return exchange
 
 
-if __name__ == "__main__":  # The entry point of each rank under mpirun.
+if __name__ == "__main__":  # Each rank starts here when launched by mpirun.
     equalize_conditions()
     with RawDDPAdapter(device="cpu", timeout=60):
         serialized = json.dumps(measure_ring())

@@ -1,4 +1,4 @@
-"""Times both passes of ``collectives.functional`` against direct messages and torch's calls."""
+"""Times ``collectives.functional``, forward and backward, against direct messages and PyTorch."""
 
 from __future__ import annotations
 
@@ -21,21 +21,21 @@ from .exchange import BASELINE, REPEAT, TRANSPORTS, compare, format_results, mak
 FUNCOL = "torch's functional"
 SIZES = {"512 B": 512, "1 MiB": MIB}
 
-Collective = Callable[..., Tensor]  # It takes a tensor, and the keyword "group".
+Collective = Callable[..., Tensor]  # Takes a tensor and a "group" keyword argument.
 
 
 def torch_all_gather(x: Tensor, group: dist.ProcessGroup) -> Tensor:
-    """Concatenate the tensors of all ranks."""
+    """Concatenate the tensors from all ranks."""
     return wait(funcol.all_gather_single(x, 0, group))
 
 
 def torch_reduce_scatter(x: Tensor, group: dist.ProcessGroup) -> Tensor:
-    """Return this rank's chunk of the sum."""
+    """Sum across ranks and return this rank's chunk."""
     return wait(funcol.reduce_scatter_single(x, "sum", 0, group))
 
 
 def torch_all_reduce(x: Tensor, group: dist.ProcessGroup) -> Tensor:
-    """Return the sum."""
+    """Return the sum across ranks."""
     return wait(funcol.all_reduce(x, "sum", group))
 
 
@@ -45,13 +45,13 @@ def torch_all_to_all(x: Tensor, group: dist.ProcessGroup) -> Tensor:
 
 
 def wait(result: Tensor) -> Tensor:
-    """Wait for one of torch's collectives, as the first use of its result would."""
+    """Wait for a PyTorch functional collective, just as using its result would."""
     # This is faster than funcol.wait_tensor(), which goes through the dispatcher.
     arrived: Tensor = cast("funcol.AsyncCollectiveTensor", result).wait()
     return arrived
 
 
-# For each row: our function, the baseline, and torch's function.
+# Each row has our function, the baseline and PyTorch's function.
 COLLECTIVES: dict[str, tuple[Collective, direct.Map, Collective]] = {
     "all_gather": (functional.all_gather, direct.all_gather, torch_all_gather),
     'all_gather(shapes="same")': (
@@ -71,7 +71,7 @@ COLLECTIVES: dict[str, tuple[Collective, direct.Map, Collective]] = {
 
 
 def both_passes(collective: direct.Map, x: Tensor, gradient: Tensor) -> tuple[Tensor, Tensor]:
-    """Return the result of a collective, and the gradient of its input."""
+    """Return a collective's result and the gradient with respect to its input."""
     result = collective(x)
     (x_gradient,) = torch.autograd.grad(result, x, gradient)
     return result, x_gradient
@@ -99,7 +99,7 @@ def measure_collectives() -> dict[str, Times]:
 
 
 def report() -> str:
-    """Run the collectives on two ranks, and return the table."""
+    """Run the collectives on two ranks and return the table."""
     if not hasattr(funcol, "all_gather_single"):
         raise NotMeasuredError(f"torch {torch.__version__} lacks the functional collectives")
     return format_results(run_ranks(2, measure_collectives)[0])

@@ -1,4 +1,4 @@
-"""Times a contrastive step with ``gradient_cache`` against a plain loop with two passes."""
+"""Times a contrastive step with ``gradient_cache`` against a hand-written two-pass loop."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ Encoder = Callable[[Tensor], Tensor]
 
 
 def info_nce(queries: Tensor, documents: Tensor) -> Tensor:
-    """Return the loss that all columns share."""
+    """Compute the loss, which is the same for every implementation."""
     return cross_entropy(10 * queries @ documents.T, torch.arange(PAIRS))
 
 
@@ -37,7 +37,7 @@ def in_chunks(encoder: Encoder, batch: Tensor) -> Tensor:
 
 
 def measure_step(tokens: int) -> Times:
-    """Check that all ways to take a step give the same gradients, and time them."""
+    """Check that all implementations of the step give the same gradients, then time them."""
     torch.manual_seed(0)
     layer = nn.TransformerEncoderLayer(WIDTH, 4, 4 * WIDTH, dropout=0.0, batch_first=True)
     model = nn.TransformerEncoder(layer, num_layers=4)
@@ -77,7 +77,7 @@ def measure_step(tokens: int) -> Times:
 
 
 def report() -> str:
-    """Run the steps in one process, and return the table."""
+    """Run the steps in a single process and return the table."""
     results = {}
     for tokens in TOKENS:
         results[f"{tokens} tokens of width {WIDTH}"] = run_ranks(1, measure_step, tokens)[0]

@@ -1,4 +1,4 @@
-"""Times both passes of a wave solver, and of a halo alone, on an open mesh of 2 x 2 tiles."""
+"""Times a wave solver and a standalone halo, forward and backward, on a non-periodic 2 x 2 mesh."""
 
 from __future__ import annotations
 
@@ -18,16 +18,16 @@ from .exchange import Job, format_results, measure
 
 MESH = Mesh((2, 2), axes=("y", "x"))
 DIMS = {-2: "y", -1: "x"}
-SHOTS = 4  # The number of waves that the solver follows at once.
+SHOTS = 4  # The number of waves that the solver simulates at the same time.
 
-Peers = Sequence[int | None]  # The ranks before and after a tile, or None at the end of the mesh.
-Program = Callable[[direct.Map], Tensor]  # It takes the function that adds a halo to a tile.
+Peers = Sequence[int | None]  # The previous and next rank, or None at the mesh boundary.
+Program = Callable[[direct.Map], Tensor]  # The argument is a function that adds a halo to a tile.
 
-# ---- The baseline: a halo of one row with corners, with one copy of the tile in each pass --------
+# ---- The baseline: a halo of width 1, including corners, that copies the tile once per pass ------
 
 
 def swap_edges(x: Tensor, dim: int, rows: Sequence[int], peers: Peers) -> list[Tensor | None]:
-    """Send a row to each neighbor, and return the neighbors' rows."""
+    """Send an edge to each neighbor and return the edges received from them."""
     sends = []
     receives = []
     results: list[Tensor | None] = []
@@ -44,7 +44,7 @@ def swap_edges(x: Tensor, dim: int, rows: Sequence[int], peers: Peers) -> list[T
 
 
 def add_halo(neighbors: Mapping[int, Peers], x: Tensor) -> Tensor:
-    """Return the padded tile. The columns follow the rows, and so carry the corners."""
+    """Return the padded tile. Columns are exchanged after rows, so they include the corners."""
     *batch, height, width = x.shape
     layout = torch.channels_last if x.stride(1) == 1 else torch.contiguous_format
     shape = (*batch, height + 2, width + 2)
@@ -61,7 +61,7 @@ def add_halo(neighbors: Mapping[int, Peers], x: Tensor) -> Tensor:
 
 
 def fold_halo(neighbors: Mapping[int, Peers], grad: Tensor) -> Tensor:
-    """Add the gradients of the neighbors' halos to the rows that the halos came from."""
+    """Add the gradients of the neighbors' halos to the rows those halos were copied from."""
     grad = grad.clone()  # Autograd may pass the same tensor to other nodes.
     for dim, view in [(-1, grad), (-2, grad[..., 1:-1])]:
         edge_grads = swap_edges(view, dim, (0, -1), neighbors[dim])
@@ -75,7 +75,7 @@ def fold_halo(neighbors: Mapping[int, Peers], grad: Tensor) -> Tensor:
 
 
 def make_job(title: str, program: Program, inputs: Sequence[Tensor], gradient: Tensor) -> Job:
-    """Return a job that computes the result of a program, and the gradients of its inputs."""
+    """Return a job that runs a program and computes the gradients of its inputs."""
     neighbors = {dim: MESH.shift(dist.get_rank(), axis) for dim, axis in DIMS.items()}
     pad = direct.differentiable(partial(add_halo, neighbors), adjoint=partial(fold_halo, neighbors))
 
@@ -93,7 +93,7 @@ def make_job(title: str, program: Program, inputs: Sequence[Tensor], gradient: T
 
 
 def solver_job(side: int, ticks: int) -> Job:
-    """Return a job with the solver of examples/waves.py, which exchanges a halo in every tick."""
+    """Return a job for the solver in examples/waves.py, which exchanges a halo every time step."""
     start = torch.randn(SHOTS, side, side, device=device(), requires_grad=True)
     weight = torch.full((side, side), 0.2, device=device(), requires_grad=True)
 
@@ -110,10 +110,10 @@ def solver_job(side: int, ticks: int) -> Job:
 
 
 def halo_job(side: int) -> Job:
-    """Return a job with only the halo of a convolution's input."""
+    """Return a job that only adds a halo to a convolution's input."""
 
     def activations(size: int) -> Tensor:
-        x = torch.randint(8, (2, 64, size, size))  # The sums of these values are exact in bfloat16.
+        x = torch.randint(8, (2, 64, size, size))  # Sums of these values are exact in bfloat16.
         return x.to(device(), torch.bfloat16, memory_format=torch.channels_last)
 
     x = activations(side).requires_grad_()
@@ -122,7 +122,7 @@ def halo_job(side: int) -> Job:
 
 
 def jobs() -> Iterator[Job]:
-    """Yield the rows of the table."""
+    """Yield one job for each row of the table."""
     if is_tiny():
         yield solver_job(side=4, ticks=1)
         yield halo_job(side=4)
@@ -140,5 +140,5 @@ def measure_halos() -> dict[str, Times]:
 
 
 def report() -> str:
-    """Run the jobs on four ranks, and return the table."""
+    """Run the jobs on four ranks and return the table."""
     return format_results(run_ranks(MESH.size, measure_halos)[0])

@@ -1,9 +1,9 @@
-"""Counts what the host does in one step of each operation, beside the same operation by hand.
+"""Counts the host's work per step for each operation, compared with a hand-written version.
 
-This runs under the CUDA emulator, with one process for each rank and with real values. Nothing in
-the library is replaced. For the plain collectives, it also counts memory, traffic and connections.
-Only the last table, which has too many ranks for that, uses the simulator and a stand-in for NCCL.
-The following command prints the counts of some jobs as JSON::
+This runs under the CUDA emulator, with one process per rank, real values and no part of the library
+mocked. For the basic collectives, it also counts memory, traffic and connections. The last table is
+the exception: it has too many ranks for the emulator, so it uses the simulator and an NCCL stub. To
+print the counts for selected jobs as JSON, run::
 
     python -m tests.support.cuda_emulator python -m benchmarks.suites.host ring clip all_gather
 """
@@ -39,7 +39,7 @@ T = TypeVar("T")
 
 
 class Counts(NamedTuple):
-    """What one rank does in a steady-state step."""
+    """The work one rank does in a steady-state step."""
 
     python_calls: int
     kernels: int
@@ -48,22 +48,25 @@ class Counts(NamedTuple):
 
 
 class Row(NamedTuple):
-    """The counts of both implementations of a job."""
+    """The counts for both implementations of a job."""
 
     ours: Counts
     by_hand: Counts
 
 
 class Footprint(NamedTuple):
-    """What a collective costs one rank.
+    """The cost of a collective on one rank.
 
     Args:
-        python_calls: The calls of Python functions in a steady-state step.
-        kernels: The kernels of that step, other than NCCL's.
-        peak_memory: The most bytes that the step adds in torch's allocator, including its results.
-        bytes_moved: The bytes that the step sends, as the emulator models them.
-        peers: The ranks that are connected for messages, counted once for each communicator.
-        nccl_memory: The bytes of all connections, as the emulator models them.
+        python_calls: The number of Python function calls in a steady-state step.
+        kernels: The number of kernels in that step, excluding NCCL kernels.
+        peak_memory: The peak number of extra bytes that the step allocates through PyTorch,
+            including its results.
+        bytes_moved: The number of bytes that the step sends, as modeled by the emulator.
+        peers: The number of ranks with point-to-point connections to this one, summed over
+            communicators.
+        nccl_memory: The total memory used by NCCL connections, in bytes, as modeled by the
+            emulator.
     """
 
     python_calls: int
@@ -75,14 +78,14 @@ class Footprint(NamedTuple):
 
 
 class Footprints(NamedTuple):
-    """The footprints of our collective and of torch's own call."""
+    """The footprints of our collective and its PyTorch equivalent."""
 
     ours: Footprint
     by_hand: Footprint
 
 
 class SimulatedCounts(NamedTuple):
-    """What the host of a simulated rank does in a step."""
+    """The host-side work that a simulated rank does in one step."""
 
     envelopes: int
     peers: int
@@ -93,11 +96,11 @@ Costs = TypeVar("Costs", Counts, Footprint, SimulatedCounts)
 
 
 class CallCounter:
-    """A function for ``sys.setprofile`` that counts the calls of Python functions.
+    """A ``sys.setprofile`` callback that counts Python function calls.
 
-    It leaves out the emulator's kernels and the simulator's transports, which a GPU would not need.
-    It also leaves out the loop that polls for an envelope, whose number of iterations depends on
-    when the peer arrives.
+    It skips the emulator's kernels and the simulator's transports, since those wouldn't run on a
+    real GPU. It also skips the loop that polls for an envelope, because the number of iterations
+    depends on when the peer arrives.
     """
 
     def __init__(self) -> None:
@@ -105,7 +108,7 @@ class CallCounter:
         self._skipped_frame: FrameType | None = None
 
     def __call__(self, frame: FrameType, event: str, _argument: object) -> None:
-        """Handle an event of the interpreter."""
+        """Handle a profiler event."""
         if self._skipped_frame is not None:
             if event == "return" and frame is self._skipped_frame:
                 self._skipped_frame = None
@@ -120,13 +123,13 @@ class CallCounter:
 
 
 def count(step: Step) -> Counts:
-    """Run a step, and return what this rank did."""
+    """Run a step and return this rank's counts."""
     kernels_before = cuda_emulator.count_kernels()
     nccl_calls_before = cuda_emulator.count_nccl_calls()
     syncs_before = cuda_emulator.count_host_syncs()
     counter = CallCounter()
 
-    gc.disable()  # A collection would run the finalizers of earlier steps.
+    gc.disable()  # Garbage collection would run finalizers left over from earlier steps.
     sys.setprofile(counter)
     step()
     sys.setprofile(None)
@@ -141,13 +144,13 @@ def count(step: Step) -> Counts:
 
 
 def warm_up(step: Step) -> list[torch.Tensor]:
-    """Reach the steady state, and return this rank's shard of the step's results."""
+    """Run the step until it reaches a steady state, and return this rank's shard of the results."""
     step()  # The first step connects the ranks, and the first two fill caches.
     return [to_local(result.detach()) for result in step()]
 
 
 def count_job(name: str, exchange: Exchange) -> Row:
-    """Count both implementations of a job on this rank, and check that they agree."""
+    """Count the work in both implementations of a job on this rank, and check that they agree."""
     torch.manual_seed(0)
     steps = JOBS[name].prepare(exchange)
     our_results = warm_up(steps.ours)
@@ -159,33 +162,34 @@ def count_job(name: str, exchange: Exchange) -> Row:
 
 
 def count_on_rank(names: Sequence[str]) -> dict[str, Row]:
-    """Count several jobs on this rank."""
-    # A profiler sees only its own thread, so the backward pass must not move to the device's.
+    """Run :func:`count_job` for each of the given jobs on this rank."""
+    # The profiler only sees its own thread, so keep backward from running on autograd's device
+    # thread.
     torch.autograd.set_multithreading_enabled(False)
     exchange = Exchange(Ring, RawDDPAdapter())
     return {name: count_job(name, exchange) for name in names}
 
 
 def select_own_machine(rank: int) -> None:
-    """Give each rank a machine of its own, because an emulated one has only five GPUs."""
+    """Put each rank on a separate emulated machine, since a machine only has five GPUs."""
     os.environ[cuda_emulator.MACHINE_VARIABLE] = str(rank)
 
 
 def highest(ranks: Sequence[Costs]) -> Costs:
-    """Return the highest value of each count."""
+    """Return the maximum of each count across ranks."""
     by_count = zip(*ranks, strict=True)
     return type(ranks[0])(*map(max, by_count))
 
 
 def busiest(ranks: Sequence[Row]) -> Row:
-    """Return the highest counts of any rank."""
+    """Return the maximum counts across ranks, for both implementations."""
     ours = highest([row.ours for row in ranks])
     by_hand = highest([row.by_hand for row in ranks])
     return Row(ours, by_hand)
 
 
 def run_emulated(world_size: int, function: Callable[..., T], *args: object) -> list[T]:
-    """Run ``function(*args)`` in a new process for each rank, and return the results by rank.
+    """Run ``function(*args)`` in one new process per rank and return the per-rank results.
 
     Raises:
         NotMeasuredError: The emulator is not active.
@@ -193,13 +197,13 @@ def run_emulated(world_size: int, function: Callable[..., T], *args: object) -> 
     if not cuda_emulator.IS_ACTIVE:
         raise NotMeasuredError("it needs the CUDA emulator, which `make bench ARGS=host` provides")
     os.environ[GPU_VARIABLE] = "1"
-    # Unless the ranks are forked, 64 processes would each import torch.
+    # Fork the ranks, so that we don't have to import torch in each of 64 processes.
     return launch(world_size, function, args, prepare=select_own_machine, start_method="fork")
 
 
 def count_jobs(names: Sequence[str]) -> dict[str, Row]:
     """Run the jobs, with one launch for each world size."""
-    # The ranks are forked, so an import that asks whether there is a GPU must not initialize CUDA.
+    # We're about to fork, so imports that check for a GPU must not initialize CUDA.
     os.environ["PYTORCH_NVML_BASED_CUDA_CHECK"] = "1"
     for name in names:
         for module in JOBS[name].imports:
@@ -215,7 +219,7 @@ def count_jobs(names: Sequence[str]) -> dict[str, Row]:
 
 
 def format_counts(rows: Mapping[str, Row]) -> str:
-    """Return a table whose cells have our count, and then that of the hand-written code."""
+    """Return a table where each cell shows our count followed by the hand-written code's."""
     lines = []
     for name, job in JOBS.items():
         row = rows[name]
@@ -230,7 +234,7 @@ def format_counts(rows: Mapping[str, Row]) -> str:
 
 
 def nccl_totals() -> tuple[int, int, int]:
-    """Return the bytes moved, the peers and the memory of all communicators of this rank."""
+    """Return the bytes sent, peer count and memory, summed over this rank's communicators."""
     communicators = cuda_emulator.communicators()
     return (
         sum(c.bytes_moved for c in communicators),
@@ -240,13 +244,13 @@ def nccl_totals() -> tuple[int, int, int]:
 
 
 def measure(steps: Sequence[Step]) -> Footprint:
-    """Return what the last step costs this rank, with the connections that any step has made."""
+    """Return the last step's cost on this rank, including connections made by any of the steps."""
     _, peers_before, nccl_memory_before = nccl_totals()
     *earlier_steps, last_step = steps
     for step in earlier_steps:
         step()
     torch.cuda.synchronize()
-    gc.collect()  # Garbage that is freed during the step would hide a part of its peak.
+    gc.collect()  # Freeing old garbage during the step would make its peak memory look lower.
     torch.cuda.reset_peak_memory_stats()
     memory_before = torch.cuda.memory_allocated()
     moved_before, _, _ = nccl_totals()
@@ -265,11 +269,11 @@ def measure(steps: Sequence[Step]) -> Footprint:
 
 
 def measure_on_rank(name: str) -> Footprints:
-    """Measure our collective and torch's on this rank, and check that they agree."""
+    """Measure our collective and PyTorch's on this rank, and check that they agree."""
     torch.autograd.set_multithreading_enabled(False)
-    gc.freeze()  # Otherwise a collection would copy much of the forked process.
+    gc.freeze()  # Otherwise, garbage collection would trigger copy-on-write in much of this fork.
     torch.manual_seed(dist.get_rank())
-    group = dist.new_group()  # torch's calls must not find connections that ours have made.
+    group = dist.new_group()  # Keep PyTorch's calls from reusing connections that ours opened.
     steps = [COLLECTIVES[name].prepare(group, number) for number in range(3)]
     ours = measure([step.ours for step in steps])
     by_hand = measure([step.by_hand for step in steps])
@@ -278,13 +282,13 @@ def measure_on_rank(name: str) -> Footprints:
 
 
 def measure_collective(name: str) -> Footprints:
-    """Return the highest costs of any rank. The ranks are new, since NCCL connects only once."""
+    """Return the maximum costs across ranks. Uses fresh processes, as NCCL only connects once."""
     ours, by_hand = zip(*run_emulated(RANKS, measure_on_rank, name), strict=True)
     return Footprints(highest(ours), highest(by_hand))
 
 
 def format_footprints(rows: Mapping[str, Footprints]) -> str:
-    """Return a table whose cells have our cost, and then that of torch's own call."""
+    """Return a table where each cell shows our cost followed by PyTorch's."""
 
     def cells(footprint: Footprint) -> list[str]:
         return [
@@ -308,7 +312,7 @@ def format_footprints(rows: Mapping[str, Footprints]) -> str:
 
 
 def count_on_simulated_rank(adapter: SimulatedAdapter, has_cat_sizes: bool) -> SimulatedCounts:
-    """Count the second step of an ``all_to_all`` that has new sizes in each step."""
+    """Count the work in the second step of an ``all_to_all`` whose sizes change every step."""
     exchange = Exchange(Ring, adapter)
     use_simulated_nccl(exchange, moves_data=False)
     first, second = (simulated_all_to_all(exchange, n, has_cat_sizes=has_cat_sizes) for n in (0, 1))
@@ -324,14 +328,14 @@ def count_on_simulated_rank(adapter: SimulatedAdapter, has_cat_sizes: bool) -> S
     return SimulatedCounts(envelopes.total(), peers=len(envelopes), python_calls=counter.calls)
 
 
-# The limit holds for a whole process, so simulated ranks would evict each other's calls.
+# The cache limit is per process, so simulated ranks would evict each other's entries.
 @mock.patch("collectives._engine.endpoint._MAX_CACHED_TRANSFERS", sys.maxsize)
 def simulated_table() -> str:
-    """Run the simulations, and return a table with the highest counts of any rank."""
+    """Run the simulations and return a table of the maximum counts across ranks."""
     lines = []
     for title, has_cat_sizes in [("`sizes=` and `cat_sizes=`", True), ("only `sizes=`", False)]:
         for world_size in SIMULATED_RANKS:
-            gc.disable()  # A collection would run the finalizers of other ranks.
+            gc.disable()  # Garbage collection would run other ranks' finalizers.
             counts = highest(simulate(world_size, count_on_simulated_rank, has_cat_sizes))
             gc.enable()
             lines.append([title, str(world_size), *(f"{value:,}" for value in counts)])
@@ -356,17 +360,17 @@ transports and torch's call of NCCL, so they are lower than in the table above."
 
 
 def report() -> str:
-    """Run all jobs and collectives, and return their tables."""
+    """Run all the jobs and collectives, and return the tables."""
     counts = format_counts(count_jobs(list(JOBS)))
     footprints = format_footprints({name: measure_collective(name) for name in COLLECTIVES})
     source = f"Counted on emulated A100s with torch {torch.__version__}."
-    simulated = simulated_table()  # This comes last, because a fork must precede all threads.
+    simulated = simulated_table()  # Run this last, since we can't fork after starting threads.
     sections = [counts, FOOTPRINT_LEGEND, footprints, source, SIMULATED_LEGEND, simulated]
     return "\n\n".join(sections)
 
 
 def main() -> None:
-    """Print our counts for the jobs that are named on the command line."""
+    """Print our counts, or the baseline's, for the jobs given on the command line."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.suites.host", description=__doc__)
     parser.add_argument("jobs", nargs="+", choices=[*JOBS, *COLLECTIVES])
     parser.add_argument("--by-hand", action="store_true", help="print those of plain torch instead")

@@ -31,8 +31,8 @@ class Collective(NamedTuple):
 
     Args:
         title: The label of the row.
-        prepare: Creates one step, from the group on which torch's calls run and the step's number.
-            Our calls run on the default group.
+        prepare: Creates one step, given the step number and the group for PyTorch's calls. Our
+            calls use the default group.
     """
 
     title: str
@@ -44,7 +44,7 @@ class _Context(Protocol):
 
 
 class _WithAdjoint(torch.autograd.Function):
-    """Makes one of torch's calls differentiable, with another one as its backward pass."""
+    """Makes a PyTorch collective differentiable by using another one as its backward pass."""
 
     @staticmethod
     def forward(ctx: _Context, x: Tensor, function: Function, adjoint: Function) -> Tensor:
@@ -63,7 +63,7 @@ def _random(rows: int) -> Tensor:
 def _both_passes(
     ours: Function, forward: Function, backward: Function, rows: int = ROWS, output_rows: int = ROWS
 ) -> Steps:
-    """Return the steps that differentiate ``ours``, and the same operation by torch's calls."""
+    """Return forward and backward steps for ``ours`` and for the equivalent PyTorch calls."""
     x = _random(rows).requires_grad_()
     grad = _random(output_rows)
 
@@ -77,7 +77,7 @@ def _both_passes(
     return Steps(step_of(ours), step_of(_WithAdjoint.apply, forward, backward))
 
 
-# ---- torch's calls -------------------------------------------------------------------------------
+# ---- PyTorch's calls -----------------------------------------------------------------------------
 
 
 def _gather(group: ProcessGroup, sizes: list[int], x: Tensor) -> Tensor:
@@ -119,7 +119,7 @@ def _rotate(group: ProcessGroup, offset: int, x: Tensor) -> Tensor:
     return result
 
 
-# ---- The rows ------------------------------------------------------------------------------------
+# ---- Table rows ----------------------------------------------------------------------------------
 
 
 def _all_gather(group: ProcessGroup, _step: int, last_rows: int = ROWS) -> Steps:
@@ -149,7 +149,7 @@ def _sum(group: ProcessGroup, _step: int) -> Steps:
 
 
 def _maximum(group: ProcessGroup, _step: int) -> Steps:
-    """Leave out the backward pass, for which torch has no call."""
+    """Return forward-only steps, since PyTorch has no collective for the backward pass of max."""
     x = _random(ROWS)
     return Steps(
         ours=lambda: [functional.all_reduce(x, "max")],
@@ -164,7 +164,7 @@ def _all_to_all(group: ProcessGroup, _step: int) -> Steps:
 
 
 def _random_routes(rank: int, world_size: int, step: int) -> tuple[list[int], list[int]]:
-    """Return how many rows go to each rank and come from each, if their destinations are random."""
+    """Route rows to random ranks, and return how many we send to and receive from each rank."""
     generator = torch.Generator().manual_seed(step)
     destinations = torch.randint(world_size, (world_size, ROWS), generator=generator)
     sent = destinations[rank].bincount(minlength=world_size)
@@ -173,7 +173,7 @@ def _random_routes(rank: int, world_size: int, step: int) -> tuple[list[int], li
 
 
 def simulated_all_to_all(exchange: Exchange, step: int, *, has_cat_sizes: bool) -> Step:
-    """Return both passes of an ``all_to_all`` with new sizes, for a simulated rank."""
+    """Return a simulated rank's forward and backward step for an ``all_to_all`` with new sizes."""
     sent, received = _random_routes(exchange.rank, exchange.size, step)
     cat_sizes = received if has_cat_sizes else None
     x = torch.ones(ROWS, requires_grad=True)
@@ -186,7 +186,7 @@ def simulated_all_to_all(exchange: Exchange, step: int, *, has_cat_sizes: bool) 
 
 
 def _all_to_all_with_new_sizes(group: ProcessGroup, step: int) -> Steps:
-    """Send each row to a random rank. Only torch's call is told how many rows will arrive."""
+    """Send each row to a random rank. Only PyTorch's call is given the receive sizes up front."""
     sent, received = _random_routes(group.rank(), RANKS, step)
     return _both_passes(
         partial(functional.all_to_all, sizes=sent),

@@ -1,7 +1,7 @@
-"""The operations that ``host.py`` counts, each with this library and written by hand.
+"""The operations that ``host.py`` measures, implemented both with this library and by hand.
 
-The emulator computes every value on a CPU, so the tensors are small. The numbers of ranks and of
-heads, on which the counts depend, are those of real jobs.
+The emulator computes everything on the CPU, so the tensors are small. The counts depend on the
+number of ranks and heads, so we use realistic values for those.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from collectives.parallel import context_parallel, domain_parallel, local_map, s
 from ..baselines import by_hand
 from ..harness import device, dtype
 
-# The attention of Llama-3-8B.
+# Llama-3-8B's attention dimensions.
 QUERY_HEADS = 32
 KEY_HEADS = 8
 HEAD_DIM = 128
@@ -38,11 +38,11 @@ Step = Callable[[], Sequence[Tensor]]
 
 
 class Steps(NamedTuple):
-    """Two implementations of a forward and backward pass, which return the same tensors.
+    """Two implementations of a forward and backward pass. Both return the same tensors.
 
     Args:
-        ours: The step with this library. It may return sharded tensors.
-        by_hand: The step in plain torch.
+        ours: The step using this library. It may return sharded tensors.
+        by_hand: The step in plain PyTorch.
     """
 
     ours: Step
@@ -56,7 +56,7 @@ class Job(NamedTuple):
         title: The label of the row.
         ranks: The world size.
         prepare: Creates the steps. Every rank calls it with the same random state.
-        imports: Large modules that it needs, which are imported once before the ranks are forked.
+        imports: Large modules that the job needs. They're imported once, before forking the ranks.
     """
 
     title: str
@@ -70,7 +70,7 @@ def _random(*shape: int) -> Tensor:
 
 
 def _local_shard(x: Tensor, dim: int) -> Tensor:
-    """Return a copy of this rank's rows."""
+    """Return a copy of this rank's shard along ``dim``."""
     shards = x.chunk(dist.get_world_size(), dim)
     return shards[dist.get_rank()].clone()
 
@@ -81,10 +81,10 @@ def _differentiate(
     grad: Tensor | None = None,
     parameters: Sequence[Tensor] = (),
 ) -> Step:
-    """Return a step whose results are the output of a function and the gradients of its inputs.
+    """Return a step that computes a function's output and the gradients of its inputs.
 
-    It also computes the gradients of ``parameters``. These are not compared, because DDP would
-    first have to combine them.
+    The step also computes the gradients of ``parameters``, but doesn't return them for comparison,
+    because they would only match after DDP had combined them.
     """
     leaves = [x.detach().requires_grad_() for x in inputs]
 
@@ -101,7 +101,7 @@ def _differentiate(
 
 
 def _message() -> Tensor:
-    """Return a tensor of 4 KiB that differs between the ranks."""
+    """Return a 4 KiB tensor with different values on each rank."""
     return _random(2048) + dist.get_rank()
 
 
@@ -139,7 +139,7 @@ def _addition(exchange: Exchange) -> Steps:
 
 
 def _attention_tensors() -> list[Tensor]:
-    """Return the whole query, key, value and output gradient, with the strides of transformers."""
+    """Return the full query, key, value and output gradient, strided as in transformers."""
     tokens = TOKENS_PER_RANK * dist.get_world_size()
     tensors = []
     for heads in (QUERY_HEADS, KEY_HEADS, KEY_HEADS, QUERY_HEADS):
@@ -175,7 +175,8 @@ def _packed_ring_attention(exchange: Exchange) -> Steps:
     all_ids = torch.randint(documents, (1, tokens)).sort().values
     document_ids = zigzag(all_ids, exchange.rank, exchange.size, dim=1)
 
-    # ring-flash-attention would need each document to be sharded by itself.
+    # Compare with Ulysses, because ring-flash-attention needs each document to be sharded
+    # separately.
     positions = torch.arange(tokens)
     shards = [zigzag(positions, rank, exchange.size, dim=0) for rank in range(exchange.size)]
     _, lengths = all_ids.unique(return_counts=True)
@@ -207,7 +208,7 @@ def _to_device(model: nn.Module) -> None:
 
 
 def _split_copy(model: nn.Module) -> nn.Module:
-    """Return a copy of a model that is split by hand."""
+    """Return a copy of the model, converted to run on shards with the hand-written layers."""
     split_model = copy.deepcopy(model)
     by_hand.split_by_rows(split_model)
     return split_model
@@ -263,7 +264,7 @@ def _siglip_loss(exchange: Exchange) -> Steps:
 def _loss_steps(
     ours: Callable[..., Tensor], rival: Callable[..., Tensor], inputs: Sequence[Tensor]
 ) -> Steps:
-    """Treat the scale and the bias as parameters, whose gradients only add up to the same sum."""
+    """Return steps that treat scale and bias as parameters, as their per-rank gradients differ."""
     features = inputs[:2]
     scalars = [x.requires_grad_() for x in inputs[2:]]
 
@@ -280,7 +281,7 @@ def _loss_steps(
 
 
 def _train(model: nn.Module, forward: Callable[[], Tensor]) -> Step:
-    """Return a step that computes the gradients of all parameters, and returns the output."""
+    """Return a step that computes all parameter gradients and returns the model's output."""
     parameters = list(model.parameters())
 
     def step() -> Sequence[Tensor]:
@@ -299,7 +300,7 @@ def _resnet(exchange: Exchange) -> Steps:
         layer_type="basic",
         depths=[2, 2, 2, 2],
         embedding_size=4,
-        hidden_sizes=[4, 8, 16, 32],  # A sixteenth of ResNet-18's.
+        hidden_sizes=[4, 8, 16, 32],  # 1/16 of ResNet-18's widths.
     )
     resnet = ResNetModel(config)
     model = nn.Sequential(resnet.embedder, *resnet.encoder.stages)
@@ -311,7 +312,7 @@ def _resnet(exchange: Exchange) -> Steps:
     sharded = shard(image, exchange, {2: "ring"})
     local = _local_shard(image, dim=2)
     ours = _train(model, partial(model, sharded))
-    ours()  # The ranks compare their first three batches, which is one more than the warm-up.
+    ours()  # The ranks compare their first three batches, but the warm-up only covers two.
     return Steps(ours, by_hand=_train(split_model, partial(split_model, local)))
 
 

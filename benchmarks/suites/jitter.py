@@ -1,4 +1,4 @@
-"""Times overlapped transfers over gloo while the work of each rank varies, beside plain torch."""
+"""Times overlapped gloo transfers against plain PyTorch when the work per rank varies randomly."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from .exchange import BASELINE, OVER_GLOO, REPEAT, SIZES, format_results, make_g
 
 RANKS = 4
 ROUNDS = 5
-SLEEPS = 12  # In each run of a job.
+SLEEPS = 12  # The number of sleeps in each run of a job.
 SECONDS = 0.010
 JITTER = 0.5
 
@@ -32,13 +32,13 @@ Run = Callable[[Work], Tensor]
 
 
 def make_work(seed: int) -> Work:
-    """Return a function that sleeps, for times that depend only on the seed and the rank."""
+    """Return a function that sleeps for random durations, determined by the seed and the rank."""
     generator = random.Random(seed * RANKS + dist.get_rank())
     return lambda: time.sleep(SECONDS * generator.uniform(1 - JITTER, 1 + JITTER))
 
 
 def shift_by_hand(x: Tensor) -> Wait:
-    """Start sending to the right, and return a function that waits for the left neighbor's."""
+    """Start sending right, and return a function that waits for the left neighbor's tensor."""
     rank = dist.get_rank()
     received = torch.empty_like(x)
     works = post(sends=[((rank + 1) % RANKS, x)], receives=[((rank - 1) % RANKS, received)])
@@ -66,11 +66,11 @@ class AllToAll:
 
 
 class Depart(torch.autograd.Function):
-    """The start of an all-to-all, and the end of its backward pass."""
+    """Starts an all-to-all in forward, and waits for the reverse all-to-all in backward."""
 
     @staticmethod
     def forward(ctx: Any, x: Tensor, transfer: AllToAll) -> Tensor:
-        """Start the transfer, and return an empty tensor that leads autograd here."""
+        """Start the transfer, and return an empty tensor that links this node into the graph."""
         ctx.transfer = transfer
         transfer.start(x)
         return x.new_empty(0)
@@ -82,7 +82,7 @@ class Depart(torch.autograd.Function):
 
 
 class Arrive(torch.autograd.Function):
-    """The end of an all-to-all, and the start of its backward pass."""
+    """Waits for an all-to-all in forward, and starts the reverse all-to-all in backward."""
 
     @staticmethod
     def forward(ctx: Any, _link: Tensor, transfer: AllToAll) -> Tensor:
@@ -92,24 +92,24 @@ class Arrive(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor, None]:
-        """Start returning the gradients to their senders."""
+        """Start sending the gradients back to the ranks that the chunks came from."""
         ctx.transfer.start(gradient)
         return gradient.new_empty(0), None
 
 
 class Compute(torch.autograd.Function):
-    """A layer that works in both passes."""
+    """A layer that simulates computation in both the forward and backward passes."""
 
     @staticmethod
     def forward(ctx: Any, x: Tensor, work: Work) -> Tensor:
-        """Work, and halve the input."""
+        """Run the simulated work and halve the input."""
         ctx.work = work
         work()
         return x / 2
 
     @staticmethod
     def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor, None]:
-        """Work, and halve the gradient."""
+        """Run the simulated work and halve the gradient."""
         ctx.work()
         return gradient / 2, None
 
@@ -127,7 +127,7 @@ def all_to_all_by_hand(x: Tensor) -> Wait:
 
 @torch.no_grad()
 def shifts(start: Start, x: Tensor, work: Work) -> Tensor:
-    """Shift a tensor repeatedly, and work during each transfer."""
+    """Shift a tensor repeatedly, overlapping each transfer with work."""
     for _ in range(SLEEPS):
         wait = start(x)
         work()
@@ -137,7 +137,7 @@ def shifts(start: Start, x: Tensor, work: Work) -> Tensor:
 
 @torch.no_grad()
 def rings(exchange: Exchange, x: Tensor, work: Work) -> Tensor:
-    """Work on the block of each rank, several times, and return the last block."""
+    """Make several trips around the ring, working on each block, and return the last block."""
     for _ in range(SLEEPS // RANKS):
         for _, block in exchange.ring_pass(x):
             work()
@@ -147,7 +147,7 @@ def rings(exchange: Exchange, x: Tensor, work: Work) -> Tensor:
 
 @torch.no_grad()
 def rings_by_hand(x: Tensor, work: Work) -> Tensor:
-    """Do the same as :func:`rings` in plain torch."""
+    """Do the same as :func:`rings` in plain PyTorch."""
     for _ in range(SLEEPS // RANKS):
         for _ in range(RANKS - 1):
             wait = shift_by_hand(x)
@@ -158,7 +158,7 @@ def rings_by_hand(x: Tensor, work: Work) -> Tensor:
 
 
 def layers(start: Start, join: Callable[[Tensor], Tensor], x: Tensor, work: Work) -> Tensor:
-    """Run both passes of layers that work during an all-to-all, and return the input's gradient."""
+    """Run layers that overlap work with an all-to-all, and return the input's gradient."""
     x = leaf = x.detach().requires_grad_()
     for _ in range(SLEEPS // 2):
         wait = start(x)
@@ -169,7 +169,7 @@ def layers(start: Start, join: Callable[[Tensor], Tensor], x: Tensor, work: Work
 
 
 def race(title: str, baseline: Run, ours: Run) -> Times:
-    """Check that both agree. Then time the slowest rank, with the same sleeps within a round."""
+    """Check that both runs agree, then time the slowest rank. A round's runs share their sleeps."""
     check_agreement(title, ours(make_work(ROUNDS)), baseline(make_work(ROUNDS)))
     runs = [(BASELINE, baseline), (REPEAT, baseline), (OVER_GLOO, ours)]
     times: Times = {name: [] for name, _ in runs}
@@ -209,7 +209,7 @@ def measure_jobs() -> dict[str, Times]:
 
 
 def report() -> str:
-    """Run the jobs, and return their description and table."""
+    """Run the jobs and return a description and the results table."""
     table = format_results(run_ranks(RANKS, measure_jobs)[0])
     return (
         f"Each of {RANKS} ranks sleeps {SLEEPS} times for {1000 * SECONDS:g} ms ±{JITTER:.0%} while"

@@ -113,7 +113,7 @@ def startup_table() -> str:
     return format_table(["ranks", "per rank", *header, "idle CPU"], rows)
 
 
-# ---- Host time per call, in a model --------------------------------------------------------------
+# ---- Modeled host time per call ------------------------------------------------------------------
 
 MODELED_SIZES = (8, 128, 1024, 16_384)
 BATCH_SIZE = 4
@@ -177,7 +177,7 @@ class EchoTransport:
         return self._envelopes.pop(peer)
 
     def post(self, messages: Sequence[Message], _label: object) -> list[Work]:
-        """Answer the messages of shape discovery, and move no other data."""
+        """Fill in the replies for shape discovery, without moving any other data."""
         for message in messages:
             if message.receive:
                 _fill_sizes(message.tensor)

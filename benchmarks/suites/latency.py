@@ -1,7 +1,8 @@
-"""Counts the network delays that each operation waits for, beside plain ``torch.distributed``.
+"""Counts the network delays that each operation incurs, compared with ``torch.distributed``.
 
-The ranks run on test hosts, which need root. All start each call at the same instant on an idle
-network. A cell is the time of the slowest rank in the best round, divided by the one-way delay.
+The ranks run on emulated nodes, which require root. They all start each call at the same instant on
+an idle network. Each cell is the slowest rank's time in the best round, divided by the one-way
+delay.
 """
 
 from __future__ import annotations
@@ -28,13 +29,13 @@ from ..baselines.messages import all_gather, post, wait_for
 from ..harness import NotMeasuredError, equalize_conditions, format_table
 
 HOSTS = 4
-DELAY = 0.025  # One way, in seconds.
+DELAY = 0.025  # One-way delay, in seconds.
 ROUNDS = 6
-COMPUTE = 6 * DELAY  # Sleeping stands for computing, and is subtracted.
+COMPUTE = 6 * DELAY  # We sleep this long to simulate compute, then subtract it from the result.
 BURST = 10
-CLOCK_TAG = 1  # The agreement on a start must not meet a receive that was posted in advance.
+CLOCK_TAG = 1  # Keeps the start-time messages from matching receives that were posted in advance.
 SIZES = {"4 B": 1, "64 KiB": 1 << 14, "1 MiB": 1 << 18, "4 MiB": 1 << 20}
-# These keep the growth of TCP's windows out of the count.
+# These settings keep TCP window growth from adding round trips to the count.
 TCP_SETTINGS = (
     "net.ipv4.tcp_slow_start_after_idle=0",
     "net.ipv4.tcp_congestion_control=reno",
@@ -44,7 +45,7 @@ TCP_SETTINGS = (
 
 
 class Row(NamedTuple):
-    """An operation, its counterpart in plain torch, and the seconds that both spend computing."""
+    """An operation, its plain PyTorch equivalent, and how many seconds each spends computing."""
 
     name: str
     ours: Callable[[], object]
@@ -53,14 +54,14 @@ class Row(NamedTuple):
 
 
 class Plain:
-    """Hand-written operations, whose receives can be posted before the call that needs them."""
+    """Hand-written operations that can post their receives ahead of time."""
 
     def __init__(self) -> None:
         self._used: list[dict[int, Tensor]] = []
         self._posted: deque[tuple[dict[int, Tensor], list[dist.Work]]] = deque()
 
     def post_receives_again(self) -> None:
-        """Post all receives of the last operation in advance, for a repetition of it."""
+        """Post all of the last operation's receives again, ready for the next time it runs."""
         for receives in self._used:
             self._posted.append((receives, post(receives=receives.items())))
         self._used.clear()
@@ -88,7 +89,7 @@ class Plain:
         return self.start({1: x, -1: x})()
 
     def all_reduce(self, x: Tensor) -> Tensor:
-        """Send ``x`` to all ranks and add up, which takes fewer trips than ``dist.all_reduce``."""
+        """Send ``x`` to all ranks and sum locally, which takes fewer hops than dist.all_reduce."""
         wait = self.start(dict.fromkeys(range(1, HOSTS), x))
         return sum(wait(), start=x)
 
@@ -104,13 +105,13 @@ class HandWritten(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, from_left: Tensor, from_right: Tensor) -> tuple[None, Tensor]:
-        """Return the gradients to their senders."""
+        """Send the gradients back to the ranks that the tensors came from."""
         first, second = ctx.plain.start({1: from_right, -1: from_left})()
         return None, first + second
 
 
 def backward_through(function: Callable[[Tensor], Any], x: Tensor) -> None:
-    """Run the forward and the backward pass of a function that returns two tensors."""
+    """Run the forward and backward passes of a function that returns two tensors."""
     from_left, from_right = function(x)
     (from_left + from_right).sum().backward()
 
@@ -122,20 +123,20 @@ def repeat(function: Callable[[], object]) -> None:
 
 
 def overlap(start: Callable[[], Callable[[], object]]) -> None:
-    """Compute between the start of an exchange and its wait."""
+    """Start an exchange, simulate some computation, then wait for the exchange."""
     wait = start()
     time.sleep(COMPUTE)
     wait()
 
 
 def attend(x: Tensor, exchange: Exchange, shapes: Any) -> None:
-    """Run the forward and the backward pass of ring attention."""
+    """Run ring attention's forward and backward passes."""
     output = ring_attention(x, x, x, exchange, shapes=shapes)
     torch.autograd.backward(output.sum())
 
 
 def attention_messages(plain: Plain, block: Tensor) -> None:
-    """Send only the messages of a hand-written ring attention, forward and backward."""
+    """Send the messages of a hand-written ring attention, forward and backward, without compute."""
     for _ in range(HOSTS - 1):
         plain.start({1: block})()
     for hop in range(HOSTS):
@@ -196,9 +197,9 @@ def async_shift(exchange: Exchange, x: Tensor) -> Callable[[], object]:
 
 
 def measure(function: Callable[[], object]) -> float:
-    """Call a function on all ranks at the same instant, and return its seconds on this rank."""
-    now = torch.tensor([time.monotonic()], dtype=torch.float64)  # The test hosts share one clock.
-    # The gather ends at most two delays after the last rank has arrived.
+    """Call a function on all ranks at the same instant, and return this rank's elapsed time."""
+    now = torch.tensor([time.monotonic()], dtype=torch.float64)  # The emulated nodes share a clock.
+    # The gather finishes at most two delays after the last rank joins it.
     start = all_gather(now, tag=CLOCK_TAG).max().item() + 4 * DELAY
     time.sleep(max(0.0, start - time.monotonic()))
     function()
@@ -206,7 +207,7 @@ def measure(function: Callable[[], object]) -> float:
 
 
 def measure_round(row: Row, plain: Plain) -> list[float]:
-    """Return the seconds of each column on this rank."""
+    """Return this rank's time for each column, in seconds."""
     seconds = [measure(row.ours), measure(row.plain)]
     plain.post_receives_again()
     return [*seconds, measure(row.plain)]
@@ -214,7 +215,7 @@ def measure_round(row: Row, plain: Plain) -> list[float]:
 
 def program() -> None:
     """Measure all rows. Rank 0 writes them to a file."""
-    os.nice(-5)  # Waiting for a core would count as a delay.
+    os.nice(-5)  # Time spent waiting for a CPU core would be counted as network delay.
     equalize_conditions()
     plain = Plain()
     table = []
@@ -230,7 +231,7 @@ def program() -> None:
 
 
 def report() -> str:
-    """Run the ranks on four test hosts and return the table."""
+    """Run the ranks on four emulated nodes and return the table."""
     if reason := missing_requirement():
         raise NotMeasuredError(reason)
     with Cluster(HOSTS, delay_ms=1000 * DELAY) as cluster:

@@ -25,7 +25,7 @@ Loss = Callable[..., Tensor]
 
 
 def gathered_infonce(image: Tensor, text: Tensor, scale: Tensor) -> Tensor:
-    """Compute the cross-entropy of the local images against the texts of all ranks."""
+    """Compute the cross-entropy of the local images against the texts from all ranks."""
     labels = torch.arange(len(image), device=image.device) + dist.get_rank() * len(image)
     return cross_entropy(scale * image @ torch.cat(all_gather(text)).T, labels)
 
@@ -36,14 +36,15 @@ def gathered_clip(image: Tensor, text: Tensor, scale: Tensor) -> Tensor:
 
 
 def gathered_siglip(image: Tensor, text: Tensor, scale: Tensor, bias: Tensor) -> Tensor:
-    """Compute the sigmoid loss of the local images against the texts of all ranks."""
+    """Compute the sigmoid loss of the local images against the texts from all ranks."""
     logits = scale * image @ torch.cat(all_gather(text)).T + bias
     signs = torch.full_like(logits, -1)
     signs.diagonal(dist.get_rank() * len(image)).fill_(1)
     return -logsigmoid(signs * logits).sum() / len(image)
 
 
-# For each loss: our module, the baseline, the usual code, and the learnable scale and bias.
+# Each entry has our module, the baseline, a typical implementation, and the learnable scale and
+# bias.
 LOSSES: dict[str, tuple[Callable[[Exchange], Loss], Loss, Loss, list[float]]] = {
     "ClipLoss": (ClipLoss, by_hand.clip_loss_with_shared_logits, gathered_clip, [10.0]),
     "ClipLoss(symmetric=False)": (
@@ -64,7 +65,7 @@ def make_inputs(batch_size: int, scalars: list[float]) -> list[Tensor]:
 
 @torch.enable_grad()
 def feature_gradients(inputs: list[Tensor], loss: Loss) -> list[Tensor]:
-    """Compute all gradients. A scalar's gradient is left out, because only its mean must agree."""
+    """Compute all gradients, but drop the scalars', since only their mean over ranks must match."""
     trainable = [x for x in inputs if x.requires_grad]
     return [grad for grad in torch.autograd.grad(loss(*inputs), trainable) if grad.dim() > 0]
 
@@ -74,7 +75,7 @@ def loss_job(name: str, batch_size: int) -> Job:
     module, baseline, usual, scalars = LOSSES[name]
     if name == "ClipLoss" and not on_gpus():
         baseline = fused.clip_loss
-    ours = cache(module)  # A model builds its loss only once.
+    ours = cache(module)  # Build the loss only once, as a real model would.
     step = partial(feature_gradients, make_inputs(batch_size, scalars))
     title = f"`{name}`, {batch_size:,} x 512"
     others = {"usual code": partial(step, usual)}
@@ -91,7 +92,7 @@ def measure_losses() -> dict[str, Times]:
 
 
 def measure_memory(global_batch_size: int) -> float:
-    """Return the MiB that both passes of ``ClipLoss`` add to the peak memory of this rank."""
+    """Return the peak memory that ``ClipLoss``'s forward and backward add on this rank, in MiB."""
     loss = ClipLoss(Exchange(Ring, RawDDPAdapter()))
     batch_size = global_batch_size // dist.get_world_size()
     features = normalize(torch.randn(2, batch_size, 512), dim=2).to(device(), dtype())
@@ -106,7 +107,7 @@ def measure_memory(global_batch_size: int) -> float:
 
 
 def report() -> str:
-    """Run the jobs on two ranks, and return the table of times and the memory of a large batch."""
+    """Run the jobs on two ranks, and return the timing table and a large batch's memory usage."""
     table = format_results(run_ranks(2, measure_losses)[0])
     global_batch_size = 32 if is_tiny() else 32768
     memory = max(run_ranks(2, measure_memory, global_batch_size, equalize=False))

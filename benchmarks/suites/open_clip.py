@@ -40,14 +40,14 @@ def import_losses() -> Any:
 
 
 def transposed_logits(image: Tensor, text: Tensor, scale: Tensor) -> Tensor:
-    """Compute the loss as the CLIP paper does, which is possible only in one process."""
+    """Compute the loss the way the CLIP paper does, which only works in a single process."""
     logits = scale * image @ text.T
     targets = torch.arange(len(logits))
     return (cross_entropy(logits, targets) + cross_entropy(logits.T, targets)) / 2
 
 
 def make_job(name: str, batch_size: int, frozen: str | None = None) -> Job:
-    """Return a job whose baseline is open_clip's module of that name."""
+    """Return a job that uses the open_clip module called ``name`` as its baseline."""
     options = {"rank": dist.get_rank(), "world_size": dist.get_world_size(), "cache_labels": True}
     if name == "ClipLoss":
         options |= {"local_loss": True, "gather_with_grad": True}
@@ -80,6 +80,6 @@ def measure_losses() -> dict[str, Times]:
 
 
 def report() -> str:
-    """Run the jobs on two ranks and in one process, and return their table."""
+    """Run the jobs on two ranks and in a single process, and return the table."""
     import_losses()
     return format_results(run_ranks(2, measure_losses)[0] | run_ranks(1, measure_losses)[0])

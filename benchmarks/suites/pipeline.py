@@ -24,12 +24,12 @@ FORWARD_SECONDS = 0.008
 BACKWARD_SECONDS = 2 * FORWARD_SECONDS
 JITTER = 0.2
 
-# It sends a tensor along (source, destination) pairs, and returns what this rank has received.
+# Sends a tensor between (source, destination) pairs and returns what this rank received.
 Permute = Callable[[Tensor, list[tuple[int, int]]], Tensor]
 
 
 def permute_by_hand(x: Tensor, pairs: list[tuple[int, int]]) -> Tensor:
-    """Post both directions at once and wait for them, as Megatron does."""
+    """Post the sends and receives together and wait for them, as Megatron does."""
     rank = dist.get_rank()
     received = torch.empty_like(x)
     sends = [(dst, x) for src, dst in pairs if src == rank]
@@ -39,9 +39,9 @@ def permute_by_hand(x: Tensor, pairs: list[tuple[int, int]]) -> Tensor:
 
 
 def one_forward_one_backward(permute: Permute, microbatches: Tensor) -> list[Tensor]:
-    """Run Megatron's schedule on this stage, and return what each of its passes has computed."""
+    """Run Megatron's schedule on this stage and return the result of every pass."""
     stage = dist.get_rank()
-    generator = random.Random(stage)  # All implementations sleep for the same times.
+    generator = random.Random(stage)  # Every implementation gets the same sleep durations.
     placeholder = microbatches[0]
     results = []
 
@@ -61,8 +61,9 @@ def one_forward_one_backward(permute: Permute, microbatches: Tensor) -> list[Ten
     is_first = stage == 0
     is_last = stage == STAGES - 1
     warm_up = STAGES - 1 - stage
-    gradient = None  # The one that the previous stage is waiting for.
-    # Each tick has a forward pass and the backward pass of the microbatch from `warm_up` ticks ago.
+    gradient = None  # The gradient that the previous stage is waiting for.
+    # Each tick runs a forward pass, then the backward pass for the microbatch from `warm_up` ticks
+    # ago.
     for tick in range(MICROBATCHES + warm_up):
         output = None
         if tick < MICROBATCHES:
@@ -93,7 +94,7 @@ def measure_pipeline() -> dict[str, Times]:
 
 
 def report() -> str:
-    """Run the pipeline, and return its description and table."""
+    """Run the pipeline and return a description and the results table."""
     table = format_results(run_ranks(STAGES, measure_pipeline)[0])
     return (
         f"The next step is that of a pipeline in a plain loop, with {MICROBATCHES} microbatches of"

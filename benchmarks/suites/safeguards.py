@@ -1,4 +1,4 @@
-"""Times what the safeguards of ``LightningAdapter`` add to examples/exchange_lightning.py."""
+"""Measures the overhead of ``LightningAdapter``'s safeguards in examples/exchange_lightning.py."""
 
 from __future__ import annotations
 
@@ -25,24 +25,24 @@ VARIANTS = ("without", "without, again", "with")
 
 
 class TimedModel(Model):
-    """Records when each epoch starts, and when the last epoch ends."""
+    """Records when each epoch starts and when the last one ends."""
 
     def __init__(self) -> None:
         super().__init__()
         self.starts: list[float] = []
 
     def on_train_epoch_start(self) -> None:
-        """Record the time at which the device has finished the previous epoch."""
+        """Wait for the device to finish the previous epoch, then record the time."""
         synchronize()
         self.starts.append(time.perf_counter())
 
     def on_train_end(self) -> None:
-        """Record the time at which a further epoch would start."""
+        """Record the time as if another epoch were starting."""
         self.on_train_epoch_start()
 
 
 def seconds_per_step(*, safeguards: bool) -> float:
-    """Train the example, and return the time of the median epoch divided by its steps."""
+    """Train the example and return the time per step in the median epoch."""
     trainer = lightning.Trainer(
         accelerator=device().type,
         devices=2,
@@ -51,7 +51,7 @@ def seconds_per_step(*, safeguards: bool) -> float:
         barebones=True,
     )
     model = TimedModel()
-    if not safeguards:  # The first exchange then adds the callback, which is too late for them.
+    if not safeguards:  # Delay the callback until the first exchange, too late for safeguards.
         restore(model, "configure_callbacks")
     samples = 128 if is_tiny() else 2048
     dataset = TensorDataset(torch.rand(samples, 8))
@@ -64,7 +64,7 @@ def measure() -> Times:
     """Time all variants on this rank, in a rotating order."""
     warnings.simplefilter("ignore")
     logging.disable(logging.INFO)
-    os.environ["LOCAL_RANK"] = str(dist.get_rank())  # This tells Lightning not to launch.
+    os.environ["LOCAL_RANK"] = str(dist.get_rank())  # Stops Lightning from spawning ranks.
     times: Times = {variant: [] for variant in VARIANTS}
     rounds = 1 if is_tiny() else ROUNDS
     for number in range(rounds):

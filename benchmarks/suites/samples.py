@@ -1,4 +1,4 @@
-"""Times ``gather_samples`` on detection records and on many narrow rows, against plain torch."""
+"""Times ``gather_samples`` against plain PyTorch, on detection records and on many small rows."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ Record = dict[str, Tensor]
 
 
 def detect() -> Record:
-    """Return a record like those of torchvision's detection models."""
+    """Return a random record in the format that torchvision's detection models produce."""
     count = int(torch.randint(MAX_BOXES + 1, ()))
     return {
         "boxes": torch.rand(count, 4),
@@ -41,7 +41,7 @@ def detect() -> Record:
 
 
 def gather_flat(records: list[Record], ids: Tensor) -> list[Record]:
-    """Gather one tensor for each key, and return the records by id and without duplicates."""
+    """Gather one tensor per key and return the records, sorted by id and deduplicated."""
     own_counts = torch.tensor([record["scores"].size(0) for record in records])
     ids, counts = all_gather(torch.stack([ids, own_counts], dim=1)).unbind(1)
     lengths = counts.view(dist.get_world_size(), -1).sum(1).tolist()
@@ -54,7 +54,7 @@ def gather_flat(records: list[Record], ids: Tensor) -> list[Record]:
 
 
 def measure_records(form: str) -> Times:
-    """Time all ways to gather the records on this rank. ``form`` is "ids" or "loader"."""
+    """Time each way of gathering the records on this rank. ``form`` is "ids" or "loader"."""
     torch.manual_seed(dist.get_rank())
     dataset: Any = range(IMAGES)
     loader = DataLoader(dataset, batch_size=8, sampler=DistributedSampler(dataset, shuffle=False))
@@ -84,14 +84,14 @@ def measure_records(form: str) -> Times:
 
 
 def classify() -> list[Record]:
-    """Return this rank's outputs for the batches of a ``DistributedSampler(shuffle=False)``."""
+    """Return this rank's outputs, batched as with ``DistributedSampler(shuffle=False)``."""
     torch.manual_seed(dist.get_rank())
     ids = torch.arange(dist.get_rank(), ROWS, dist.get_world_size())
     return [{"id": x.clone(), "logits": torch.rand(len(x), 4)} for x in ids.split(BATCH_SIZE)]
 
 
 def gather(x: Tensor, dst: int) -> Tensor:
-    """Concatenate equally long tensors on ``dst``. The other ranks keep their own tensor."""
+    """Concatenate equal-sized tensors on rank ``dst``. Other ranks get their own tensor back."""
     if dist.get_rank() != dst:
         wait_for(post(sends=[(dst, x)]))
         return x
@@ -103,20 +103,20 @@ def gather(x: Tensor, dst: int) -> Tensor:
 
 
 def gather_columns(outputs: list[Record], dst: int | None) -> Record | None:
-    """Gather one tensor for each key, and sort the rows by id. No id may be repeated."""
+    """Gather one tensor per key and sort the rows by id. The ids must be unique."""
     columns = {}
     for key in outputs[0]:
         own = torch.cat([output[key] for output in outputs])
         columns[key] = all_gather(own) if dst is None else gather(own, dst)
     if dst not in (None, dist.get_rank()):
         return None
-    # The library uses the same sort, which is much faster than torch's on such ids.
+    # Sort with NumPy, as the library does. It's much faster than PyTorch on ids like these.
     order = torch.from_numpy(columns["id"].numpy().argsort(kind="stable"))
     return {key: column.index_select(0, order) for key, column in columns.items()}
 
 
 def measure_rows(dst: int | None) -> Times:
-    """Time all ways to gather the narrow rows on this rank."""
+    """Time each way of gathering the small rows on this rank."""
     outputs = classify()
     ids = [output["id"] for output in outputs]
     baseline = partial(gather_columns, outputs, dst)
@@ -130,20 +130,20 @@ def measure_rows(dst: int | None) -> Times:
 
 
 def measure_memory(dst: int | None) -> float:
-    """Return the MiB that a first call on the narrow rows adds to the peak memory of this rank."""
+    """Return the peak memory that the first call on the small rows adds on this rank, in MiB."""
     outputs = classify()
     ids = [output["id"] for output in outputs]
     exchange = Exchange(Ring, RawDDPAdapter())
-    gather_samples(outputs[:1], exchange, ids=ids[:1], dst=dst)  # This connects the ranks.
+    gather_samples(outputs[:1], exchange, ids=ids[:1], dst=dst)  # Connect the ranks first.
     return measure_cost(partial(gather_samples, outputs, exchange, ids=ids, dst=dst)).memory
 
 
 def time_calls(calls: dict[str, Callable[[], Any]]) -> Times:
-    """Time each call once per round, which is enough for such long calls."""
+    """Time each call once per round. The calls are slow enough that once will do."""
     times: Times = {name: [] for name in calls}
     for _ in range(ROUNDS):
         for name, call in calls.items():
-            gc.collect()  # No call should pay for the garbage of another.
+            gc.collect()  # Don't charge this call for collecting an earlier call's garbage.
             dist.barrier()
             start = time.perf_counter()
             call()
@@ -152,7 +152,7 @@ def time_calls(calls: dict[str, Callable[[], Any]]) -> Times:
 
 
 def report() -> str:
-    """Run the jobs on two ranks, and return the table of times and the memory for the rows."""
+    """Run the jobs on two ranks, and return the timing table and the small rows' memory usage."""
     results = {}
     for form in ("ids", "loader"):
         title = f"{IMAGES:,} records with up to {MAX_BOXES} boxes, `{form}=`"

@@ -55,7 +55,7 @@ def traffic(operation: str, size: int, rows: int = 32) -> Traffic:
 
 
 def report() -> str:
-    """Plot the traffic against the number of ranks, and return a link to the plot."""
+    """Plot the traffic against the number of ranks and return a Markdown link to the plot."""
     counts = {name: {2**n: traffic(name, 2**n) for n in range(1, 11)} for name in FLAT}
     counts |= {name: {2**n: traffic(name, 2**n) for n in range(1, 7)} for name in GROWING}
     figure = Figure(figsize=(9, 4), layout="constrained")

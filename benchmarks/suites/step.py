@@ -1,4 +1,4 @@
-"""Times whole steps against hand-written exchanges: under a Trainer, and in a pipeline."""
+"""Times full Trainer steps and pipeline steps against versions with hand-written exchanges."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ ROUNDS = 9
 WARM_UP_STEPS = 10
 TIMED_STEPS = 30
 BATCH_SIZE = 32
-WIDTHS = {"512 B": 4, "1 MiB": 8192}  # The features per sample that give a batch this size.
+WIDTHS = {"512 B": 4, "1 MiB": 8192}  # Batch size in bytes -> features per sample.
 PLACES = {SAME_HOST: "same host", OVER_GLOO: "gloo"}
 POLICY_TEXT = (
     "The next row shows what `SCHED_BATCH` gains when the ranks occupy all cores. Its first three"
@@ -52,7 +52,7 @@ batched_swap: Callable[[Tensor, Tensor], Pair] = by_hand.Swap.apply
 
 
 class HandWrittenModel(lightning.LightningModule):
-    """The model of examples/exchange_lightning.py, without the library."""
+    """The model from examples/exchange_lightning.py, written without the library."""
 
     def __init__(self, width: int) -> None:
         super().__init__()
@@ -60,37 +60,37 @@ class HandWrittenModel(lightning.LightningModule):
         self.starts: list[float] = []
 
     def swap(self, features: Tensor) -> Pair:
-        """Return the features of both neighbors."""
+        """Return both neighbors' features."""
         return direct_swap(features, features)
 
     def training_step(self, batch: list[Tensor]) -> Tensor:
-        """Record the time, and return the loss."""
+        """Record the time and return the loss."""
         self.starts.append(time.perf_counter())
         features = nn.functional.normalize(self.encoder(batch[0]))
         return (features @ torch.cat(self.swap(features)).T).square().mean()
 
     def configure_optimizers(self) -> torch.optim.Optimizer:
-        """Return the optimizer of the example."""
+        """Return the same optimizer as the example."""
         return torch.optim.SGD(self.parameters(), lr=0.5)
 
 
 class BatchedModel(HandWrittenModel):
-    """The same model with open_clip's exchange, which is what most code has."""
+    """The same model using open_clip's exchange, which is the most common implementation."""
 
     def swap(self, features: Tensor) -> Pair:
-        """Return the features of both neighbors."""
+        """Return both neighbors' features."""
         return batched_swap(features, features)
 
 
 class ExchangeModel(HandWrittenModel):
-    """The same model with an Exchange, and thus with the callback and its safeguards."""
+    """The same model using an Exchange, which also adds the callback and its safeguards."""
 
     def __init__(self, width: int) -> None:
         super().__init__(width)
         self.exchange = Exchange(Ring, LightningAdapter(self))
 
     def swap(self, features: Tensor) -> Pair:
-        """Return the features of both neighbors."""
+        """Return both neighbors' features."""
         return self.exchange.exchange(to_left=features, to_right=features)
 
 
@@ -103,10 +103,10 @@ MODELS = {
 
 
 def train(name: str, width: int) -> HandWrittenModel:
-    """Return one of the ``MODELS`` after a fit, always from the same weights and samples."""
+    """Train and return one of the ``MODELS``, always with the same initial weights and data."""
     torch.manual_seed(0)
     model = MODELS[name](width)
-    steps = WARM_UP_STEPS + TIMED_STEPS + 1  # The start of the last one ends the measurement.
+    steps = WARM_UP_STEPS + TIMED_STEPS + 1  # Timing ends when the extra step starts.
     dataset = TensorDataset(torch.rand(steps * BATCH_SIZE * dist.get_world_size(), 8))
     trainer = lightning.Trainer(
         accelerator="cpu", devices=2, strategy="ddp", max_epochs=1, barebones=True
@@ -116,10 +116,10 @@ def train(name: str, width: int) -> HandWrittenModel:
 
 
 def race_fits(fits: Mapping[str, Callable[[], HandWrittenModel]]) -> Times:
-    """Time the fits in a rotating order, and check that they learn the same weights."""
+    """Time the training runs in rotating order, and check that they end with the same weights."""
     warnings.simplefilter("ignore")
     logging.disable(logging.INFO)
-    os.environ["LOCAL_RANK"] = str(dist.get_rank())  # This tells Lightning not to launch.
+    os.environ["LOCAL_RANK"] = str(dist.get_rank())  # Stops Lightning from spawning ranks.
     names = list(fits)
     times: Times = {name: [] for name in names}
     for _ in range(ROUNDS):
@@ -142,8 +142,9 @@ def measure_trainer(transport: str) -> dict[str, Times]:
 
 
 def measure_policies() -> dict[str, Times]:
-    """Time the small step under Linux's default scheduling policy, and under ``SCHED_BATCH``."""
-    # The threads of the library start later, and keep the policy that the library gives them.
+    """Time the small step under Linux's default scheduling policy and under ``SCHED_BATCH``."""
+    # The library's threads start later, so they aren't in this list and keep the policy it sets for
+    # them.
     threads = [int(path.name) for path in Path("/proc/self/task").iterdir()]
 
     def train_under(policy: int, name: str) -> HandWrittenModel:
@@ -158,9 +159,9 @@ def measure_policies() -> dict[str, Times]:
 
 
 def report() -> str:
-    """Run the Trainer on two ranks and then the pipeline, and return their tables."""
+    """Run the Trainer on two ranks, then the pipeline, and return the tables."""
     results: dict[str, Times] = {}
-    # The safeguards use the default group, so each transport needs processes of its own.
+    # The safeguards use the default group, so each transport needs a fresh set of processes.
     for transport in TRANSPORTS:
         results |= run_ranks(2, measure_trainer, transport)[0]
     paragraphs = [format_results(results)]
