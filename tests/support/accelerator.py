@@ -6,10 +6,12 @@
         x = torch.full((2,), float(rank), device=accelerator.device())
         assert ring.shift(x).tolist() == [(rank - 1) % world_size] * 2
 
-``make test-cuda`` runs these tests under the emulator, and ``make test-gpu`` on real GPUs. Under
-the emulator, a test also fails if it is skipped, or if the emulator reports a fault during it.
+``make test-cuda`` runs these tests under the emulator, and ``make test-gpu`` runs them on real
+GPUs. Under the emulator, a test also fails if it's skipped or if the emulator reports a problem
+while it runs.
 
-A run with ``-m "not accelerator"``, which is the default, sees no GPU even if the machine has some.
+With ``-m "not accelerator"``, which is the default, any GPUs on the machine are hidden from the
+tests.
 """
 
 from __future__ import annotations
@@ -42,8 +44,8 @@ IS_EMULATED = cuda_emulator.IS_ACTIVE
 _STORE_VARIABLE = "TEST_STORE_URL"
 _JOB_DIRECTORY = pytest.StashKey[Path]()
 
-# Lightning constructs DDP on a side stream, which makes torch warn in the first backward pass.
-# test_emulator.py reproduces this without our library.
+# Lightning constructs DDP on a side stream, so PyTorch emits this warning in the first backward
+# pass. test_emulator.py reproduces it without our library.
 lightning_ddp = pytest.mark.filterwarnings("ignore:The AccumulateGrad node's stream does not match")
 
 Test = Callable[..., None]
@@ -55,11 +57,12 @@ def ranks(*sizes: int, timeout: float = 120, group: bool = True) -> Callable[[Te
     Each rank also gets the environment variables that torchrun would set.
 
     Args:
-        sizes: The world sizes to test. Sizes above the number of real GPUs are skipped. Above that
-            of an emulated machine, each rank gets a machine of its own.
-        timeout: The time limit of the test, in seconds.
-        group: Whether to call ``init_process_group`` before the test. If False, the test selects
-            its device and creates its group, for example through a Trainer.
+        sizes: The world sizes to test. On real GPUs, sizes larger than the GPU count are skipped.
+            Under the emulator, if a size doesn't fit on one emulated machine, each rank gets its
+            own machine.
+        timeout: The test's time limit, in seconds.
+        group: Whether to call ``init_process_group`` before the test. If False, the test has to
+            select its device and create the group itself, e.g. through a Trainer.
     """
 
     def decorate(test: Test) -> Test:
@@ -88,9 +91,10 @@ def ranks(*sizes: int, timeout: float = 120, group: bool = True) -> Callable[[Te
 
 
 def count_gpus() -> int:
-    """Return the number of GPUs, without making the ranks that are forked later unusable.
+    """Return the number of GPUs without breaking ranks that are forked later.
 
-    Without a driver, torch asks the CUDA runtime, after which Lightning refuses to fork.
+    If there's no driver, PyTorch falls back to querying the CUDA runtime, and after that Lightning
+    won't fork.
     """
     try:
         ctypes.CDLL("libnvidia-ml.so.1")
@@ -100,7 +104,7 @@ def count_gpus() -> int:
 
 
 def require(world_size: int) -> None:
-    """Skip the test if there are too few GPUs, and fail it if there are none."""
+    """Skip the test if there aren't enough GPUs, or fail it if there are none at all."""
     count = torch.cuda.device_count()
     if count == 0:
         pytest.fail("no GPU is visible; `make test-cuda` emulates them", pytrace=False)
@@ -109,7 +113,7 @@ def require(world_size: int) -> None:
 
 
 def device() -> torch.device:
-    """Return the device of this rank."""
+    """Return this rank's device."""
     return torch.device("cuda", int(os.environ["LOCAL_RANK"]))
 
 
@@ -117,9 +121,9 @@ def init_process_group(backend: str = "nccl", *, eager: bool = True, timeout: fl
     """Select this rank's device and create the default process group.
 
     Args:
-        backend: The backend of the group.
+        backend: The process group backend.
         eager: Whether to pass ``device_id=``, as Lightning and Fabric do.
-        timeout: The timeout of the group, in seconds.
+        timeout: The process group timeout, in seconds.
     """
     torch.cuda.set_device(device())
     dist.init_process_group(
@@ -134,9 +138,9 @@ def init_process_group(backend: str = "nccl", *, eager: bool = True, timeout: fl
 
 @contextmanager
 def host_syncs() -> Iterator[list[str]]:
-    """Yield a list that, after the block, has one entry for every host sync in the block.
+    """Yield a list that gets one entry per host sync in the block, filled in when it exits.
 
-    torch reports the call site of most syncs. The emulator counts all of them.
+    PyTorch reports the call site for most syncs. Under the emulator, the rest are counted as well.
     """
     found: list[str] = []
     start = cuda_emulator.count_host_syncs() if IS_EMULATED else 0
@@ -158,9 +162,9 @@ def host_syncs() -> Iterator[list[str]]:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Hide the GPUs from the tests on CPUs, in which Lightning and FSDP2 would use them unasked."""
+    """Hide the GPUs from CPU tests, since Lightning and FSDP2 would use them automatically."""
     if "not accelerator" in config.option.markexpr:
-        os.environ["CUDA_VISIBLE_DEVICES"] = "-1"  # Windows would drop an empty value.
+        os.environ["CUDA_VISIBLE_DEVICES"] = "-1"  # On Windows, an empty value would unset it.
 
 
 @pytest.fixture
@@ -169,7 +173,7 @@ def job_directory(
     tmp_path_factory: pytest.TempPathFactory,
     monkeypatch: pytest.MonkeyPatch,
 ) -> Path:
-    """Give the test its own directory for the emulator, whose reports are checked afterwards."""
+    """Give the test its own emulator directory, so that its reports can be checked afterwards."""
     directory = tmp_path_factory.mktemp("job")
     request.node.stash[_JOB_DIRECTORY] = directory
     monkeypatch.setenv(cuda_emulator.DIRECTORY_VARIABLE, str(directory))
@@ -180,11 +184,11 @@ def job_directory(
 def accelerator_job(
     world_size: int, job_directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[None]:
-    """Set the environment variables that all processes of an accelerator test share."""
+    """Set the environment variables shared by all the processes in an accelerator test."""
     require(1 if IS_EMULATED else world_size)
     monkeypatch.setenv(_STORE_VARIABLE, (job_directory / "store").as_uri())
-    # While this socket is bound, the kernel gives its port to no other test. The store can still
-    # listen on it, because both sockets set SO_REUSEADDR.
+    # Keep this socket bound so that the kernel doesn't give the port to another test. The store can
+    # still listen on it, because both sockets set SO_REUSEADDR.
     with socket.socket() as reservation:
         reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         reservation.bind(("127.0.0.1", 0))
@@ -197,7 +201,7 @@ def accelerator_job(
 def pytest_runtest_makereport(
     item: pytest.Item, call: pytest.CallInfo[None]
 ) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """Under the emulator, turn its reports and skipped accelerator tests into failures."""
+    """Under the emulator, turn emulator reports and skipped accelerator tests into failures."""
     report = yield
     problems = []
     must_run = IS_EMULATED and item.get_closest_marker("accelerator") is not None
@@ -226,7 +230,7 @@ def _check_reports(item: pytest.Item) -> list[str]:
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """After the accelerator tests, print the hardware and the versions that were tested."""
+    """After the accelerator tests, print the hardware and software versions they ran on."""
     if not torch.cuda.device_count():
         return
     gpus = [torch.cuda.get_device_name(index) for index in range(torch.cuda.device_count())]

@@ -1,6 +1,6 @@
-"""Crosses the asynchronous operations with where their start and their wait lie.
+"""Tests every asynchronous operation with its start and wait placed in different contexts.
 
-The reference is the same model without the wrapper, on torch's own collectives.
+The reference is the same model without any wrapper, using PyTorch's built-in collectives.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ torch_sum: Any = TorchSum.apply
 
 
 def with_torch(name: str, x: Tensor, op: str = "sum") -> Any:
-    """Compute the result from the inputs of all ranks, which have a row for each rank."""
+    """Compute the expected result by gathering all inputs, each of which has one row per rank."""
     rank, size = dist.get_rank(), dist.get_world_size()
     inputs = torch_sum(torch.stack([x * (other == rank) for other in range(size)]))
     left, right = inputs[rank - 1], inputs[(rank + 1) % size]
@@ -96,7 +96,7 @@ def wrap(module: nn.Module, place: str, device: torch.device) -> Any:
 def train(
     owner: Any, start: Start, device: torch.device, place: str, wrapped: tuple[int, ...] = ()
 ) -> list[Any]:
-    """Return the gradients of two steps, those of the weights averaged over the ranks."""
+    """Return the gradients from two steps, with the weight gradients averaged across ranks."""
     rank, size = dist.get_rank(), dist.get_world_size()
     torch.manual_seed(0)
     modules = [kind(4, 4).to(device, torch.float64) for kind in (Starter, Waiter)]
@@ -130,7 +130,7 @@ def train(
 
 
 def check(place: str) -> None:
-    """Check a row of the table. A wrapper is around the start, the wait, or each of them."""
+    """Check one of the ``PLACES``. Wrappers are applied to the start, the wait, and then both."""
     ring = Exchange(Ring, RawDDPAdapter(), timeout=60)
     sides: Any = [(0,), (1,), (0, 1)] if place in WRAPPERS else [()]
     for name, options in OPERATIONS:
@@ -138,9 +138,10 @@ def check(place: str) -> None:
         for owner, wrapped in itertools.product((ring, functional), sides):
             start = partial(call, owner, name, ring.size, async_op=True, **options)
             if place == "read by rank 0 after backward" and owner is ring and name in SHIFTS:
-                # In grad mode, that wait would add a backward exchange to the next step of rank 0.
+                # With grad enabled, this late wait would add a backward exchange to rank 0's next
+                # step.
                 start = torch.no_grad()(start)
-            if place == "reentrant":  # The row "checkpoint" applies the remedy.
+            if place == "reentrant":  # The "checkpoint" case tests the fix that the error suggests.
                 with pytest.raises(ExchangeError, match="use_reentrant=False"):
                     train(owner, start, ring.device, place, wrapped)
                 ring.mark_step()

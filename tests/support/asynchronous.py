@@ -1,4 +1,4 @@
-"""Compares the operations that take ``async_op`` with their blocking forms, on any device."""
+"""Compares operations called with ``async_op`` against their blocking versions, on any device."""
 
 from __future__ import annotations
 
@@ -21,12 +21,13 @@ from collectives import Adapter, Exchange, Mesh, Pending, Ring, functional
 SHIFTS = ("shift", "exchange", "permute")
 COLLECTIVES = ("all_gather", "reduce_scatter", "all_reduce", "all_to_all")
 NAMES = (*SHIFTS, *COLLECTIVES)
-# One row of float64 with this width does not fit into an envelope, and two take the ring.
+# At this width, one float64 row is too big for an envelope, and two rows are enough to trigger the
+# ring algorithm.
 LARGE = 33_000
 
 
 def call(owner: Any, name: str, size: int, x: Any, **options: Any) -> Any:
-    """Call an operation of an Exchange or of ``functional``, by default without discovery."""
+    """Call an Exchange or ``functional`` operation, skipping shape discovery by default."""
     if name == "exchange":
         return owner.exchange(to_left=x, to_right=tree_map(torch.neg, x), **options)
     if name == "permute":
@@ -45,13 +46,13 @@ def join(owner: Any, loss: Tensor) -> Tensor:
 
 
 def sample(seed: int, *shape: int, device: torch.device | str = "cpu") -> Tensor:
-    """Return small integers, so that sums are exact in any order and extremes have ties."""
+    """Return small integers, so that sums are exact in any order and min and max have ties."""
     generator = torch.Generator().manual_seed(seed)
     return torch.randint(-3, 4, shape, generator=generator).double().to(device)
 
 
 class Case(NamedTuple):
-    """An operation, the shape of this rank's input, and its options."""
+    """An operation, the shape of this rank's input, and the options to call it with."""
 
     name: str
     shape: tuple[int, ...]
@@ -79,7 +80,7 @@ def make_cases(rank: int, size: int, width: int) -> Iterator[Case]:
 def observe(
     owner: Any, rank: int, run: Callable[..., Any], tree: Any, *, async_op: bool, order: int = 1
 ) -> dict[str, Any]:
-    """Return all that a user sees of a call: its results and its derivatives up to ``order``."""
+    """Return everything a user can observe from a call: results and derivatives to ``order``."""
     tree = tree_map(lambda x: x.detach().clone().requires_grad_(x.requires_grad), tree)
     result = run(tree, async_op=async_op)
     assert isinstance(result, Pending) == async_op
@@ -133,7 +134,7 @@ def check_pytrees(ring: Exchange) -> None:
         with torch.no_grad():
             compare(ring, rank, run, x.clone().requires_grad_(), order=0)
 
-        # The input of a result that no rank uses has no gradient, which differs from zero.
+        # If no rank uses a result, its input's gradient should be None rather than zero.
         gradients = []
         for async_op in (False, True):
             used, unused = (x.clone().requires_grad_() for _ in range(2))
@@ -151,7 +152,7 @@ def check_mesh(mesh: Exchange) -> None:
 
 
 def check_calls_in_flight(owner: Any, rank: int, size: int, device: torch.device) -> None:
-    """Messages of equal size are in flight together, so any confusion among them shows."""
+    """Keep multiple same-sized messages in flight at once, to catch any that get mixed up."""
 
     def run(width: int, *, async_op: bool) -> list[object]:
         inputs = [
@@ -191,7 +192,7 @@ def check_functional(rank: int, size: int, device: torch.device) -> None:
 
 
 class Block(nn.Module):
-    """Runs a layer while all operations are in flight."""
+    """Runs a layer while all the asynchronous operations are in flight."""
 
     def __init__(self, owner: Any, size: int, *, async_op: bool) -> None:
         super().__init__()
@@ -225,7 +226,7 @@ class Model(nn.Module):
 
 
 def check_training(ring: Exchange) -> None:
-    """Compare the gradients of two steps, with each wrapper and each kind of checkpoint."""
+    """Compare two steps' gradients under each wrapper and each kind of activation checkpoint."""
     mesh = init_device_mesh(ring.device.type, (ring.size,))
 
     def train(owner: Any, wrapper: str, reentrant: bool | None, *, async_op: bool) -> list[Any]:

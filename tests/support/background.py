@@ -1,4 +1,4 @@
-"""Pytest plugin: the fixture ``start`` runs a script in the background, also on Windows."""
+"""Pytest plugin whose ``start`` fixture runs a script in the background, even on Windows."""
 
 from __future__ import annotations
 
@@ -14,17 +14,18 @@ import pytest
 
 from tests.support.docs import ROOT
 
-# This limit only ends a hang. Under Wine on a busy machine, Lightning takes minutes to start.
+# This limit is only meant to catch hangs. Lightning can take minutes to start under Wine on a busy
+# machine.
 LIMIT_SECONDS = 600
 
 
 class Process:
-    """A Python script that runs in the background, with its output in a file."""
+    """A Python script running in the background, with its output redirected to a file."""
 
     def __init__(self, path: Path, **variables: str) -> None:
         self._log = path.with_suffix(f".{variables.get('RANK', '0')}.log")
         environment = {**os.environ, "PYTHONPATH": str(ROOT), "OMP_NUM_THREADS": "1", **variables}
-        if sys.platform == "darwin":  # The name of a Mac often does not resolve.
+        if sys.platform == "darwin":  # A Mac's hostname often doesn't resolve.
             environment.setdefault("GLOO_SOCKET_IFNAME", "lo0")
         with self._log.open("wb") as log:
             self._process = subprocess.Popen(
@@ -32,7 +33,7 @@ class Process:
             )
 
     def finish(self) -> str:
-        """Wait until the script has succeeded, and return its output."""
+        """Wait for the script to exit, check that it succeeded and return its output."""
         try:
             status: int | str = self._process.wait(LIMIT_SECONDS)
         except subprocess.TimeoutExpired:
@@ -51,12 +52,12 @@ Start = Callable[..., Process]
 
 @pytest.fixture
 def start(tmp_path: Path) -> Iterator[Start]:
-    """A function that starts code in a new process, which ends with the test at the latest."""
+    """A function that runs code in a new process, which is killed when the test ends."""
     with ExitStack() as stack:
 
         def start(code: str, **variables: str) -> Process:
             path = tmp_path / "script.py"
-            if not path.exists():  # Another rank may be reading it.
+            if not path.exists():  # Don't overwrite the script, as another rank may be reading it.
                 path.write_text(code, encoding="utf-8")
             process = Process(path, **variables)
             stack.callback(process.kill)

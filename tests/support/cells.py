@@ -1,4 +1,4 @@
-"""Marks that link tests to the cells of the runtime table in docs/limits.md."""
+"""Pytest marks that link tests to cells in the framework support table in docs/limits.md."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ RUNTIMES = ("lightning", "fabric", "raw")
 def runtimes(
     *features: str, only: Collection[str] = RUNTIMES, matrix: Collection[str] = ()
 ) -> pytest.MarkDecorator:
-    """Parametrize a test over ``runtime``, and over ``feature`` if several are given.
+    """Parametrize a test over ``runtime``, and also over ``feature`` if there's more than one.
 
     Args:
         *features: The rows of the table that the test covers.
-        only: The runtimes to test.
-        matrix: The features and runtimes that run only in ``make matrix``.
+        only: The frameworks to test.
+        matrix: The features and frameworks that should only run in ``make matrix``.
     """
     cases, first = [], int(len(features) == 1)
     for feature, runtime in itertools.product(features, only):

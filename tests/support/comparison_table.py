@@ -1,4 +1,4 @@
-"""The rows and columns of the table in ``docs/alternatives.md``, and a module that runs a cell."""
+"""The rows and columns of the table in ``docs/alternatives.md``, plus a model to test each cell."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ CASES = {
         calls=(True, False), uses_result=(True, False)
     ),
 }
-Call = Callable[[Any, Tensor], Tensor]  # A call returns the tensor of the other rank.
+Call = Callable[[Any, Tensor], Tensor]  # Each call returns the other rank's tensor.
 
 
 def other_rows(gathered: Tensor, x: Tensor) -> Tensor:
@@ -58,7 +58,7 @@ def lightning_gather(module: Any, x: Tensor) -> Tensor:
 
 
 def functional_gather(_: Any, x: Tensor) -> Tensor:
-    functions = vars(_functional_collectives)  # Older versions of torch have only the second name.
+    functions = vars(_functional_collectives)  # Older PyTorch versions only have the second name.
     gather = functions.get("all_gather_single") or functions["all_gather_tensor_autograd"]
     return other_rows(gather(x, 0, dist.group.WORLD), x)
 
@@ -76,14 +76,14 @@ RIVALS: dict[str, Call] = {
 
 
 class Model(LightningModule):
-    """Checks what a rank receives, and the gradient of what the rank sends."""
+    """Checks the tensor that a rank receives and the gradient of the tensor that it sends."""
 
     def __init__(self, case: Case, call: Call) -> None:
         super().__init__()
         self.case, self.call = case, call
         self.weight = nn.Parameter(torch.ones(()))
         self.outcome = "Works"
-        if call not in RIVALS.values():  # The rivals run without our adapter.
+        if call not in RIVALS.values():  # The alternatives run without our adapter.
             self.ring = Exchange(Ring, LightningAdapter(self))
 
     def training_step(self, batch: Tensor) -> Tensor:

@@ -9,7 +9,8 @@ from unittest import mock
 from collectives._network.transports import pairwise
 from collectives._network.transports.pairwise import PairwiseBackend
 
-# For each point: the owner and name of a function, and whether the action runs after that function.
+# Maps each point to a function's owner, its name, and whether the action runs after the function
+# rather than before it.
 POINTS: dict[str, tuple[object, str, bool]] = {
     "before reading the ports": (PairwiseBackend, "_share_ports", False),
     "before sending its address": (PairwiseBackend, "_send_key", False),
@@ -17,7 +18,7 @@ POINTS: dict[str, tuple[object, str, bool]] = {
     "before using the connection": (pairwise, "new_gloo_backend", True),
     "after connecting": (PairwiseBackend, "connect", True),
 }
-PAIR_POINTS = list(POINTS)[1:]  # Every new pair passes these, not just the first exchange.
+PAIR_POINTS = list(POINTS)[1:]  # These are reached for every new pair, not just the first exchange.
 
 
 def run_at(point: str, action: Callable[[], object]) -> None:

@@ -1,4 +1,4 @@
-"""Compares what a job computes from a model after context_parallel with one process."""
+"""Compares the results of a job on a context_parallel model with a single-process run."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ BATCHES = [make_batch(kind) for kind in ("plain", "padded", "packed")]
 TOKENS = make_batch("plain", batch_size=4)["input_ids"].view(2, 2, 41)
 MASK = make_batch("padded")["attention_mask"]
 meshes = pytest.mark.parametrize("shape", [(1, 2), (1, 3), (2, 2)], ids=str)
-# This decorator allows gathers of one number per token, but not of activations.
+# This decorator allows gathering one number per token, but rejects gathering activations.
 rejects_gathers = gather_debug_mode("error", 2048)
 
 
@@ -98,7 +98,7 @@ def saved_bytes(model: Any, batch: Batch) -> int:
 
 
 def obstacles(model: Any, call: Callable[[], object]) -> list[Obstacle | None]:
-    """Make a call. Return why each layer of a converted model was not local, or None if it was."""
+    """Run ``call`` and return why each converted layer couldn't run locally (None if it could)."""
     (conversion,) = find_conversions(model)
     assert isinstance(conversion, TextConversion)
     found = []

@@ -1,4 +1,4 @@
-"""Small convolutional models, and a comparison of domain_parallel with a single process."""
+"""Small convolutional models, and helpers to compare domain_parallel with a single process."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from collectives.testing import simulate
 
 
 class ShardConv1d(nn.Conv1d):
-    """Convolves this rank's shard of a line, like ``nn.Conv1d(..., 3, padding=1)`` on all of it."""
+    """A sharded 1-D convolution, equivalent to ``nn.Conv1d(..., 3, padding=1)`` on all shards."""
 
     def __init__(self, exchange: Exchange, in_channels: int = 1, out_channels: int = 1) -> None:
         super().__init__(in_channels, out_channels, kernel_size=3)
@@ -81,7 +81,7 @@ def relative_error(actual: Tensor, expected: Tensor) -> float:
 
 
 def check_model(model: nn.Module, x: Tensor, shape: tuple[int, ...]) -> None:
-    """Compare outputs, gradients and buffers on a simulated mesh with a single process."""
+    """Check that outputs, gradients and buffers on a simulated mesh match a single process."""
 
     def step(module: nn.Module) -> tuple[Tensor, Tensor, list[Tensor]]:
         y = full_tensor(module(x))

@@ -1,4 +1,4 @@
-"""Compares the recipes of the guide to your own loss with plain torch in one process."""
+"""Checks the recipes in the custom loss guide against plain single-process PyTorch."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ SCALE = 3.0
 
 @cache
 def load_guide() -> ModuleType:
-    """Return the functions and classes of the page, without running its simulations."""
+    """Return a module with the guide's functions and classes, without running its simulations."""
     tree = ast.parse("".join(code for _, code in blocks(PAGE)))
     tree.body = [node for node in tree.body if not isinstance(node, (ast.Assign, ast.Expr))]
     guide = ModuleType("guide")
@@ -38,11 +38,11 @@ def diagonal_loss(logits: Tensor) -> Tensor:
 
 
 def reference_loss(recipe: str, queries: Tensor, keys: Tensor, queue: Tensor) -> Tensor:
-    """Return the loss of the global batch, without any code of the page or of the library."""
+    """Compute the loss over the global batch, without using the guide's code or the library."""
     logits = SCALE * queries @ keys.T
     match recipe:
         case "mask":
-            for i, j in [(0, 1), (0, 6), (1, 6), (2, 4)]:  # These pairs have equal ids.
+            for i, j in [(0, 1), (0, 6), (1, 6), (2, 4)]:  # These pairs have the same id.
                 logits[i, j] = logits[j, i] = -torch.inf
         case "simclr":
             losses = []
@@ -64,7 +64,7 @@ def reference_loss(recipe: str, queries: Tensor, keys: Tensor, queue: Tensor) ->
 
 
 def token_loss(queries: Tensor, keys: Tensor, lengths: list[int], ring: Exchange) -> Tensor:
-    """Read each key as up to three tokens, and score a query against the best token."""
+    """Treat each key as up to three tokens, and score each query by its best-matching token."""
     guide = load_guide()
     longest = max(lengths, default=0)
     documents = keys.unflatten(1, (3, 2))[:, :longest]
@@ -78,7 +78,7 @@ def token_loss(queries: Tensor, keys: Tensor, lengths: list[int], ring: Exchange
 def check_recipe(
     adapter: Adapter, recipe: str, sizes: list[int], device: torch.device | str = "cpu"
 ) -> None:
-    """Check the loss and this rank's gradients, for seven pairs that are split into ``sizes``."""
+    """Check the loss and this rank's gradients, splitting seven pairs across ranks by ``sizes``."""
     generator = torch.Generator().manual_seed(0)
     features = normalize(torch.randn(23, 6, dtype=torch.float64, generator=generator))
     all_queries, all_keys, queue = features.split([7, 7, 9])

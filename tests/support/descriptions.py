@@ -1,4 +1,4 @@
-"""Labels of exchanges for the tests of size limits."""
+"""Exchange labels for testing size limits."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collectives._protocol.description import CallPosition, Description, Label, 
 
 
 def long_label(text: str) -> Label:
-    """Return the label of an exchange with rank 1 that has ``text`` wherever a text can be long."""
+    """Return a label for an exchange with rank 1, using ``text`` for every free-form field."""
     tensors = TensorSummary(text, text, text, shapes=-(2**63), repeats=10**6)
     description = Description(
         function=text,

@@ -1,6 +1,7 @@
-"""Small models and pipelines of diffusers with random weights.
+"""Small diffusers models and pipelines with random weights.
 
-diffusers is imported inside the functions, because only the third-party environment has it.
+diffusers is imported inside the functions, because it's only installed in the third-party
+environment.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ TEXT_TOKENS = 8
 
 
 def prompt(batch_size: int = 1) -> Tensor:
-    """Return what a text encoder would."""
+    """Return random embeddings in place of a text encoder's output."""
     return torch.randn(batch_size, TEXT_TOKENS, TEXT_FEATURES)
 
 
@@ -160,5 +161,5 @@ def cogvideox_pipeline() -> Any:
         text_encoder=None,
         transformer=cogvideox_transformer(),
         vae=cogvideox_vae(),
-        scheduler=CogVideoXDPMScheduler(),  # It adds noise at every step.
+        scheduler=CogVideoXDPMScheduler(),  # This scheduler adds noise at every step.
     )

@@ -1,8 +1,9 @@
-"""Runs the code blocks of Markdown pages and checks their output.
+"""Runs the code blocks in Markdown pages and checks their output.
 
-A Python block that starts with a file name (``# train.py``) is saved under that name, and console
-lines that mention the file are executed. Other Python blocks share one namespace, like notebook
-cells. Their output must match the comments after their ``print`` calls, or else the next block.
+A Python block that starts with a file name (``# train.py``) is saved under that name, and any
+console lines that mention the file are executed. Other Python blocks share one namespace, like
+notebook cells. Their output must match the comments after their ``print`` calls, or the next block
+if there are no such comments.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from tests.support.systems import IS_WINDOWS
 
 ROOT = Path(__file__).parents[2]
 PAGES = ["README.md", *sorted(p.relative_to(ROOT).as_posix() for p in ROOT.glob("docs/**/*.md"))]
-# Only the environment of the `third_party` tests has the libraries that these pages import.
+# These pages import libraries that are only installed in the `third_party` test environment.
 THIRD_PARTY_PAGES = ["docs/parallel/diffusion.md"]
 FILE_NAME = re.compile(r"# (\w+\.py)\n")
 _BLOCK = re.compile(r"^```(python|console|text)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
@@ -35,12 +36,12 @@ _EXPECTED_OUTPUT = re.compile(r"print\(.*  # (.*)")
 
 
 def blocks(page: str) -> list[tuple[str, str]]:
-    """Return the language and the code of each block of a page."""
+    """Return the language and code of each block on a page."""
     return _BLOCK.findall((ROOT / page).read_text(encoding="utf-8"))
 
 
 def load_function(page: str, name: str) -> Any:
-    """Return the function that a block of a page defines. The function may use ``torch``."""
+    """Return a function defined in one of a page's code blocks. It can use ``torch``."""
     (code,) = [code for _, code in blocks(page) if f"def {name}(" in code]
     namespace: dict[str, Any] = {"torch": torch}
     exec(compile(code, page, "exec"), namespace)
@@ -48,7 +49,7 @@ def load_function(page: str, name: str) -> Any:
 
 
 def script(page: str, name: str) -> str:
-    """Return the block of a page that starts with the file name ``name``."""
+    """Return the code block on a page that starts with the file name ``name``."""
     (code,) = (code for _, code in blocks(page) if code.startswith(f"# {name}\n"))
     return code
 
@@ -77,7 +78,7 @@ def run_page(page: str, *, commands: bool = True) -> None:
 
 
 def check_output(code: str, output: str, default: str = "") -> None:
-    """Compare the output of a block with the comments after its ``print`` calls."""
+    """Compare a block's output with the comments after its ``print`` calls."""
     expected = "\n".join(_EXPECTED_OUTPUT.findall(code)) or default
     assert OutputChecker().check_output(expected, output, ELLIPSIS | NORMALIZE_WHITESPACE), output
 
@@ -107,6 +108,6 @@ def run_command(line: str, bin_directory: Path = Path(sys.executable).parent) ->
             stdout, stderr = process.communicate(timeout=240)
         finally:
             with suppress(ProcessLookupError):
-                os.killpg(process.pid, signal.SIGTERM)  # Stop ranks that outlive a failure.
+                os.killpg(process.pid, signal.SIGTERM)  # Stop ranks left running after a failure.
     assert process.returncode == 0, stdout + stderr
     return stdout

@@ -1,4 +1,4 @@
-"""Makes forks of a process that has imported torch cheaper."""
+"""Speeds up forking a process that has imported torch."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ _MADV_COLLAPSE = 25
 
 
 def move_heap_to_huge_pages() -> None:
-    """Back the memory that this process has allocated so far with huge pages, if Linux can.
+    """Move the memory that this process has allocated so far to huge pages, if Linux allows it.
 
-    A fork copies one page table entry per page, and its exit releases them. For a heap of 500 MB,
-    that is 128,000 entries with pages of 4 KB, but 250 with pages of 2 MB. This call takes about a
-    second, and halves the cost of a short-lived fork. It has no effect before Linux 6.1.
+    Forking copies one page table entry per page, and exiting frees them again. A 500 MB heap needs
+    128,000 entries with 4 KB pages, but only 250 with 2 MB pages. This call takes about a second
+    and halves the cost of a short-lived fork. It has no effect before Linux 6.1.
     """
     if sys.platform != "linux":
         return

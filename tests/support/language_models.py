@@ -1,4 +1,4 @@
-"""Small random language models, batches, and a comparison of sharded and unsharded results."""
+"""Small random language models and batches, plus a check of sharded against unsharded results."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ _SMALL_CONFIG = [
     (False, "use_cache"),
 ]
 _HYBRID = {"layer_types": ["linear_attention", "full_attention"]}
-# With these, two layers include each kind of layer that the architecture has.
+# These overrides make a two-layer model include every kind of layer in the architecture.
 _MODEL_CONFIGS: dict[str, dict[str, Any]] = {
     "jamba": {"attn_layer_period": 2, "attn_layer_offset": 1},
     "lfm2": {"layer_types": ["conv", "full_attention"]},
@@ -60,7 +60,7 @@ def small_config(model_type: str, **overrides: Any) -> Any:
         name: value for value, names in _SMALL_CONFIG for name in names.split() if name in accepted
     }
     options |= {name: 0.0 for name in accepted if "dropout" in name or name.endswith("drop")}
-    if "kv_lora_rank" in accepted:  # Latent attention has no grouped queries.
+    if "kv_lora_rank" in accepted:  # Latent attention doesn't use grouped queries.
         options["num_key_value_heads"] = 4
     return config_class(**options | _MODEL_CONFIGS.get(model_type, {}) | overrides)
 
@@ -74,19 +74,19 @@ def small_model(model_type: str = "llama", head: str = "ForCausalLM", **override
 
 
 def small_gemma3() -> Any:
-    """Return a vision-language model whose images become four tokens each."""
+    """Return a vision-language model that encodes each image as four tokens."""
     vision = {"hidden_size": 8, "intermediate_size": 8, "num_attention_heads": 1}
     vision |= {"num_hidden_layers": 1, "image_size": 8, "patch_size": 2, "vision_use_head": False}
     layer_types = ["sliding_attention", "sliding_attention", "full_attention"]
     text = small_config("gemma3_text", num_hidden_layers=3, layer_types=layer_types)
     options: dict[str, Any] = {"mm_tokens_per_image": 4, "image_token_index": 2}
     model = small_model("gemma3", text_config=text, vision_config=vision, **options)
-    nn.init.normal_(model.model.multi_modal_projector.mm_input_projection_weight)  # It was zero.
+    nn.init.normal_(model.model.multi_modal_projector.mm_input_projection_weight)  # Starts at zero.
     return model
 
 
 def with_images(batch: Batch) -> Batch:
-    """Put an image for ``small_gemma3`` into each sample, the first across two shards."""
+    """Add an image for ``small_gemma3`` to each sample. The first image spans two shards."""
     tokens = batch["input_ids"].clone()
     for row, sample in enumerate(tokens):
         sample[9 + 4 * row : 13 + 4 * row] = 2
@@ -125,7 +125,7 @@ class NanoGPT(nn.Module):
 
 
 def make_batch(kind: str, seq_len: int = 41, batch_size: int = 2) -> Batch:
-    """Return a "plain", "padded", "packed" or "prompt" batch; the last has only a few labels."""
+    """Return a "plain", "padded", "packed" or "prompt" batch. Prompts have only a few labels."""
     generator = torch.Generator().manual_seed(seq_len)
     tokens = torch.randint(3, 128, (batch_size, seq_len), generator=generator)
     batch, index = {"input_ids": tokens, "labels": tokens.clone()}, torch.arange(seq_len)
@@ -164,7 +164,7 @@ def sharding_error(
     embedding: bool = False,
     **options: Any,
 ) -> float:
-    """Return the largest relative error of loss and gradient on a simulated ring or mesh."""
+    """Return the largest relative error in the loss or gradient on a simulated ring or mesh."""
     topology = Ring(size) if isinstance(size, int) else Mesh(size)
 
     def program(adapter: Adapter) -> list[tuple[Tensor, Tensor]]:

@@ -41,7 +41,7 @@ class GroupRanks:
     """A ClusterEnvironment mixin that reads the ranks from the test's existing process group."""
 
     creates_processes_externally = True
-    main_address, main_port = "127.0.0.1", 0  # Unused, because the group already exists.
+    main_address, main_port = "127.0.0.1", 0  # Unused, since the group already exists.
     detect = staticmethod(lambda: True)
     world_size = staticmethod(dist.get_world_size)
     global_rank = local_rank = staticmethod(dist.get_rank)
@@ -57,7 +57,7 @@ FABRICS = {"lightning.pytorch": "lightning.fabric", "pytorch_lightning": "lightn
 
 
 def make_runtime(kind: str, namespace: str = "lightning.pytorch", **options: Any) -> Any:
-    """Return a Trainer or Fabric of the given package that runs on the ranks of the test."""
+    """Return a Trainer or Fabric from the given package that runs on the test's existing ranks."""
     path = f"{FABRICS[namespace]}.plugins.environments.cluster_environment"
     base: Any = importlib.import_module(path).ClusterEnvironment
     size = dist.get_world_size()
@@ -77,7 +77,7 @@ def make_runtime(kind: str, namespace: str = "lightning.pytorch", **options: Any
 def device_options(
     ddp: Callable[..., object], recipe: Recipe, overrides: dict[str, Any]
 ) -> dict[str, Any]:
-    """Return Trainer or Fabric options that use all ranks of the test, unless overridden."""
+    """Return Trainer or Fabric options that use all of the test's ranks, unless overridden."""
     options: dict[str, Any] = {"accelerator": recipe.device, "devices": 1, "strategy": "auto"}
     if dist.is_initialized():
         options |= {"devices": dist.get_world_size(), "plugins": [GroupEnvironment()]}
@@ -94,7 +94,7 @@ def use_scaler_of(recipe: Recipe, precision_plugin: Any) -> None:
 
 
 class RecipeModule(pl.LightningModule):
-    """Trains a recipe with an Exchange, or with its single-process reference."""
+    """Trains a recipe using either an Exchange or its single-process stand-in."""
 
     def __init__(self, recipe: Recipe, exchange: AnyExchange | None = None, **adapter: Any) -> None:
         super().__init__()
@@ -127,7 +127,7 @@ class RecipeModule(pl.LightningModule):
 
     def on_train_end(self) -> None:
         self.recipe.at_end(self.net)
-        self.final_weights = full_weights(self.net)  # FSDP1 cannot gather them after the teardown.
+        self.final_weights = full_weights(self.net)  # FSDP1 can't gather these after teardown.
         if self.recipe.save is not None:
             self.trainer.save_checkpoint(self.recipe.save)
 
@@ -167,9 +167,9 @@ def make_trainer(recipe: Recipe, **overrides: Any) -> pl.Trainer:
 def under_lightning(recipe: Recipe, **overrides: Any) -> Weights:
     module = RecipeModule(recipe)
     if recipe.resume is not None:
-        overrides["max_epochs"] = 2  # This includes the epoch in the checkpoint.
+        overrides["max_epochs"] = 2  # The epoch saved in the checkpoint counts as the first.
     make_trainer(recipe, **overrides).fit(module, ckpt_path=recipe.resume)
-    return module.final_weights or full_weights(module.net)  # A forked Trainer copies them back.
+    return module.final_weights or full_weights(module.net)  # A fork's weights are copied back.
 
 
 # ---- Fabric --------------------------------------------------------------------------------------
@@ -186,7 +186,7 @@ def make_fabric(recipe: Recipe, **overrides: Any) -> Fabric:
 
 
 def under_fabric(recipe: Recipe, **overrides: Any) -> Weights:
-    # Workers return lists, because their shared-memory tensors would not outlive them.
+    # Workers return lists, because shared-memory tensors would become invalid when they exit.
     actual = make_fabric(recipe, **overrides).launch(partial(fabric_loop, recipe=recipe))
     return {name: torch.tensor(weight, dtype=recipe.dtype) for name, weight in actual.items()}
 

@@ -1,4 +1,4 @@
-"""Measures the peak memory of the tensors that a block creates, on any device."""
+"""Measures the peak memory used by tensors created within a block, on any device."""
 
 from __future__ import annotations
 
@@ -11,9 +11,10 @@ from torch.utils._pytree import tree_leaves
 
 
 class LiveMemory(TorchDispatchMode):
-    """Follows each new storage until it is freed, whether or not autograd saves it.
+    """Tracks every new storage until it's freed, whether or not autograd saves it.
 
-    Unlike hooks for saved tensors, this also sees what a checkpoint recomputes, and the gradients.
+    Unlike saved tensor hooks, this also sees gradients and tensors recomputed by activation
+    checkpointing.
     """
 
     def __init__(self) -> None:

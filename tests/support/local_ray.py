@@ -1,4 +1,4 @@
-"""Starts Ray for the tests of Ray Train and Ray Tune."""
+"""Starts Ray for the Ray Train and Ray Tune tests."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ __all__ = ["local_ray"]
 
 @contextmanager
 def local_ray(cpus: int) -> Iterator[None]:
-    """Run Ray on this host. ``cpus`` may exceed the number of cores."""
+    """Run Ray on this machine. ``cpus`` may exceed the actual number of cores."""
     import ray
 
     # Ray creates Unix sockets in this directory, so its path must be short.

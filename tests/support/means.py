@@ -1,4 +1,4 @@
-"""Compares ``global_mean`` and its derivatives with ``torch.mean`` in one process."""
+"""Checks ``global_mean`` and its derivatives against single-process ``torch.mean``."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ SIZES = {1: [7], 2: [6, 1], 3: [4, 0, 3], 5: [0, 1, 4, 2, 0]}
 
 
 def check_global_mean(adapter: Adapter, mask_dims: int, has_exchange: bool) -> None:
-    """Check the value and two derivatives. Each rank's loss has another weight."""
+    """Check the value and its first two derivatives, weighting each rank's loss differently."""
     exchange = Exchange(Ring, adapter)
     generator = torch.Generator().manual_seed(0)
     full = torch.randn(7, 3, 2, dtype=torch.float64, generator=generator, requires_grad=True)

@@ -1,4 +1,4 @@
-"""A table of every operation with its single-process reference.
+"""A table of all operations, each with a single-process reference implementation.
 
 ``test_invariants.py`` tests each row. To test a new operation, add a row here.
 """
@@ -22,8 +22,8 @@ class Operation(NamedTuple):
     """An operation and its reference.
 
     Args:
-        call: Runs the operation on one rank, given the input of that rank.
-        reference: Computes the result of one rank from the inputs of all ranks.
+        call: Runs the operation on one rank, given that rank's input.
+        reference: Computes one rank's result from all ranks' inputs.
         exact: Whether the result must be bitwise identical to the reference.
         compiles: Whether the operation supports ``torch.compile(fullgraph=True)``.
     """
@@ -35,15 +35,16 @@ class Operation(NamedTuple):
 
 
 def example(rank: int, size: int) -> Tensor:
-    """Return the input of a rank, a float64 tensor of shape ``(4 * size, 3)``."""
+    """Return a rank's input, which is a float64 tensor of shape ``(4 * size, 3)``."""
     generator = torch.Generator().manual_seed(rank)
     return torch.randn(4 * size, 3, dtype=torch.float64, generator=generator)
 
 
 def reference(operation: Operation, size: int) -> tuple[list[Tensor], list[Tensor], list[Tensor]]:
-    """Return inputs, results and gradients of all ranks, computed by one process.
+    """Return every rank's inputs, results and gradients, computed in a single process.
 
-    The loss of each rank is a weighted sum of its result. The gradients are of the total loss.
+    Each rank's loss is a weighted sum of its result. Gradients are taken of the sum of those
+    losses.
     """
     inputs = [example(rank, size).requires_grad_() for rank in range(size)]
     results = [operation.reference(inputs, rank) for rank in range(size)]
@@ -208,8 +209,8 @@ def open_sides(xs: list[Tensor], rank: int) -> Tensor:
     return total(xs[rank], [2 * padded[rank], padded[rank + 2]])
 
 
-# Operations on three ranks, among which one only sends, one only receives or one has no edge. A
-# result depends on the local input as well, so a missing gradient gives a wrong value, not None.
+# Operations on three ranks where some rank only sends, only receives or has no edges. Each result
+# also depends on the local input, so a missing gradient shows up as a wrong value rather than None.
 IRREGULAR: dict[Topology, dict[str, Operation]] = {
     Graph(3, [(0, 1), (0, 1)]): {
         "neighbor_all_gather": Operation(lambda e, x: total(x, e.neighbor_all_gather(x)), gathered),

@@ -1,7 +1,8 @@
-"""Run a command as an ordinary user of Linux would.
+"""Run a command under the restrictions that an ordinary Linux user would have.
 
-The command runs without root, with ``process_vm_readv`` denied and with 1,024 file descriptors, in
-a temporary copy of this clone whose path has a space. The copy links to the clone's environments.
+The command runs without root, with ``process_vm_readv`` denied and with a limit of 1,024 file
+descriptors. It runs in a temporary copy of this clone, at a path that contains a space. The copy
+has symlinks to the clone's virtual environments.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ _NOT_COPIED = (".git", ".venv*", ".*_cache", ".hypothesis", "__pycache__", "buil
 _NOBODY = 65534
 _DESCRIPTORS = 1024
 
-# These numbers are from the headers of Linux.
+# Constants from the Linux headers.
 _PROCESS_VM_READV = {"x86_64": 310, "aarch64": 270}
 _PR_SET_SECCOMP = 22
 _PR_SET_NO_NEW_PRIVS = 38
@@ -39,16 +40,17 @@ _BPF_RETURN = 0x06
 
 def deny_remote_reads() -> None:
     """Make ``process_vm_readv`` fail with ``EPERM`` in this process and its future children."""
-    # Each row has an operation, how many rows to skip if true and if false, and an operand.
+    # Each row is an opcode, the number of rows to skip if true, the number to skip if false, and an
+    # operand.
     rows = [
-        (_BPF_LOAD, 0, 0, 0),  # The number of the system call is at offset 0.
+        (_BPF_LOAD, 0, 0, 0),  # The system call number is at offset 0.
         (_BPF_JUMP_IF_EQUAL, 0, 1, _PROCESS_VM_READV[platform.machine()]),
         (_BPF_RETURN, 0, 0, _SECCOMP_RET_ERRNO | errno.EPERM),
         (_BPF_RETURN, 0, 0, _SECCOMP_RET_ALLOW),
     ]
     code = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *row) for row in rows))
     program = ctypes.create_string_buffer(struct.pack("HP", len(rows), ctypes.addressof(code)))
-    _prctl(_PR_SET_NO_NEW_PRIVS, 1)  # Otherwise, only root may install a filter.
+    _prctl(_PR_SET_NO_NEW_PRIVS, 1)  # Without this, only root can install a filter.
     _prctl(_PR_SET_SECCOMP, _SECCOMP_MODE_FILTER, ctypes.addressof(program))
 
 
@@ -65,18 +67,19 @@ def copy_clone(destination: Path) -> None:
 
 
 def as_nobody(command: list[str]) -> list[str]:
-    """Return a command line with which root runs ``command`` as the user nobody.
+    """Return a command line that lets root run ``command`` as the user ``nobody``.
 
-    Python may lie in a closed folder, such as /root, so the user keeps the capability to read
-    files. A container may lack that capability, or only root may execute Python. The user then
-    keeps a wider capability, which also allows writing.
+    Python may be installed in a private directory such as /root, so we leave the user the
+    capability to read any file. That isn't enough if the container doesn't have this capability, or
+    if only root can execute Python. In those cases, we fall back to a broader capability that also
+    allows writing.
     """
     errors = []
     for capability in ("dac_read_search", "dac_override"):
         prefix = ["setpriv", f"--reuid={_NOBODY}", f"--regid={_NOBODY}", "--clear-groups"]
         prefix += [f"--inh-caps=-all,+{capability}", f"--ambient-caps=+{capability}"]
         prefix += ["--securebits=+no_setuid_fixup"]  # Otherwise, access() ignores the capability.
-        prefix += ["env"]  # setpriv still has all capabilities when it starts its own command.
+        prefix += ["env"]  # Go through env, as setpriv has all capabilities when it execs.
         probe = subprocess.run([*prefix, sys.executable, "-V"], capture_output=True, check=False)
         if probe.returncode == 0:
             return [*prefix, *command]
@@ -98,14 +101,14 @@ def main() -> int:
         clone = Path(home, "my clone")
         copy_clone(clone)
         command = [options.command, *options.arguments]
-        # Without PYTHONPATH, an editable installation would import the original clone.
+        # Without PYTHONPATH, an editable install would import from the original clone.
         variables = {**os.environ, "PWD": str(clone), "PYTHONPATH": str(clone)}
         if os.geteuid() == 0:
             subprocess.run(["chown", "-hR", f"{_NOBODY}:{_NOBODY}", home], check=True)
             variables.update(HOME=home, TMPDIR=home, USER="nobody", LOGNAME="nobody")
             command = as_nobody(command)
         process = subprocess.Popen(command, cwd=clone, env=variables)
-        # The copy must outlive the command, which gets Ctrl-C from the terminal.
+        # Don't delete the copy until the command exits. The terminal sends Ctrl-C to it directly.
         signal.signal(signal.SIGINT, signal.SIG_IGN)
         signal.signal(signal.SIGTERM, lambda *_: process.terminate())
         return process.wait()

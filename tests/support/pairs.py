@@ -1,4 +1,4 @@
-"""Operations on two tensors per rank, so that only one of them may require grad."""
+"""Operations on two tensors per rank, for testing cases where only one of them requires grad."""
 
 from __future__ import annotations
 
@@ -34,8 +34,9 @@ class PairOperation(NamedTuple):
     """An operation and its reference.
 
     Args:
-        call: Returns the results of one rank, given its two inputs.
-        reference: Computes them from the first and the second inputs of all ranks, and the rank.
+        call: Returns one rank's results, given its two inputs.
+        reference: Computes the same results, given every rank's first input, every rank's second
+            input, and the rank.
     """
 
     call: Callable[[Exchanges, Tensor, Tensor], list[Tensor]]
@@ -47,14 +48,14 @@ def mesh_shape(size: int) -> tuple[int, int]:
 
 
 def row(xs: list[Tensor], rank: int) -> list[Tensor]:
-    """Return the tensors of the ranks along the axis "x"."""
+    """Return the tensors from the ranks in the same row as ``rank``, i.e. along axis "x"."""
     _, width = mesh_shape(len(xs))
     first = rank - rank % width
     return xs[first : first + width]
 
 
 def edges(size: int) -> list[tuple[int, int]]:
-    """Rank 0 only sends, the last rank only receives, and one edge is doubled."""
+    """Return edges where rank 0 only sends, the last rank only receives, and one is duplicated."""
     return [(0, r) for r in range(1, size)] + [(r, size - 1) for r in range(size - 1)]
 
 
@@ -62,7 +63,7 @@ def in_one_pytree(
     call: Callable[[Exchanges, Any], Sequence[Any]],
     reference: Callable[[list[Tensor], int], Sequence[Tensor]],
 ) -> PairOperation:
-    """Send both tensors and an integer one together. ``call`` returns a list of such pytrees."""
+    """Send both tensors in a pytree with an integer tensor. ``call`` returns a list of pytrees."""
 
     def run(exchanges: Exchanges, a: Tensor, b: Tensor) -> list[Tensor]:
         trees = call(exchanges, (a, a.detach().long(), b))

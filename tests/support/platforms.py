@@ -1,9 +1,9 @@
 """Makes Linux look like macOS or Windows to this library.
 
-The modules of ``collectives`` and ``adapters`` get views of the standard library that lack what the
-other system lacks, and cannot open ``/proc``. All other code keeps the real modules, because the
-Linux builds of torch and Python need them. So this finds our own use of Linux, but not differences
-in how torch behaves elsewhere.
+Modules in ``collectives`` and ``adapters`` see a version of the standard library without the
+features that are missing on the other system, and they can't open ``/proc``. All other code keeps
+the real modules, because the Linux builds of PyTorch and Python need them. This catches
+Linux-specific code in our library, but not differences in how PyTorch behaves on other systems.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ POSIX_MODULES = ("fcntl", "grp", "posix", "pty", "pwd", "resource", "termios")
 
 
 class ModuleView:
-    """A module of the standard library, as the other system has it."""
+    """A standard library module as it would appear on the imitated system."""
 
     def __init__(self, module: ModuleType, platform: str) -> None:
         missing = LINUX_ONLY.get(module.__name__, "").split()
@@ -54,7 +54,7 @@ class ModuleView:
 
 
 def imitate(platform: str) -> None:
-    """Imitate ``"darwin"`` or ``"win32"`` for good. Call this before the library is imported."""
+    """Permanently imitate ``"darwin"`` or ``"win32"``. Call this before importing the library."""
     real_import = builtins.__import__
     viewed = {"sys", "ctypes", *LINUX_ONLY, *POSIX_ONLY}
 
@@ -87,7 +87,7 @@ def _reject_library(name: object, **_: object) -> None:
 
 
 def _package_of(frame: FrameType | None) -> str:
-    if frame is None:  # The interpreter itself is the caller.
+    if frame is None:  # Called directly by the interpreter.
         return ""
     name: str = frame.f_globals.get("__package__") or frame.f_globals.get("__name__", "")
     return name.partition(".")[0]

@@ -1,4 +1,4 @@
-"""A Lightning job that can be preempted, and whose resumed run equals an uninterrupted one."""
+"""A preemptible Lightning job that gives the same result whether or not it's interrupted."""
 
 from __future__ import annotations
 
@@ -16,20 +16,20 @@ from adapters.lightning import LightningAdapter, RankLocalStrategy
 from collectives import Exchange, Ring, rank_local
 
 SMALL = 2
-LARGE = 20_000  # With this many rows, a tensor has more than 256 KiB and travels by itself.
+LARGE = 20_000  # With this many rows, a tensor exceeds 256 KiB and is sent as a separate message.
 BATCHES = 4
 EPOCHS = 3
 JOB_ID = "37"
 
 
 class PreemptibleHooks(nn.Module):
-    """The body of a LightningModule of either package.
+    """The LightningModule hooks, shared by the modules for both Lightning packages.
 
-    Its samples depend only on the position in the run, so it needs no resumable loader.
+    The data depends only on the position in the run, so there's no need for a resumable dataloader.
 
     Attributes:
-        visit: Called with the name of each place at which a test may send a signal.
-        position: The epoch and the index of the latest training batch.
+        visit: Called at each point where a test might send a signal, with that point's name.
+        position: The epoch and batch index of the most recent training batch.
         trained: The positions of all training batches so far.
         validated: The number of validation batches so far.
     """
@@ -70,7 +70,7 @@ class PreemptibleHooks(nn.Module):
         hidden = self.trunk(x)
         self.visit("before the exchange")
         received = self.shift(hidden)
-        received.sum().item()  # On an accelerator, the host now waits for the peer's stream.
+        received.sum().item()  # On a GPU, this blocks the host until the peer's data arrives.
         self.visit("after the exchange")
         loss: Tensor = (self.expert(received) - x).square().mean()
         return loss
@@ -121,7 +121,7 @@ def loader(batches: int = BATCHES, **options: Any) -> DataLoader[Tensor]:
 
 
 def fake_scontrol(folder: Path) -> dict[str, str]:
-    """Return the variables under which ``scontrol`` appends its arguments to ``scontrol.log``."""
+    """Create a fake ``scontrol`` that logs to ``scontrol.log``, and return env vars to use it."""
     folder.mkdir(parents=True, exist_ok=True)
     program = folder / "scontrol"
     program.write_text(f'#!/bin/sh\necho "$@" >> "{folder}/scontrol.log"\n')

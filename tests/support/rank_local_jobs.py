@@ -1,4 +1,4 @@
-"""Small jobs whose ranks differ, each with the same computation in one process."""
+"""Small jobs with different weights on each rank, plus a single-process equivalent of each."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def loader(rank: int) -> DataLoader[Tensor]:
 
 
 def adam(parameters: Any, **options: Any) -> torch.optim.Adam:
-    """Return an optimizer that is sensitive to the scale of a gradient, thanks to a large eps."""
+    """Return an Adam optimizer with a large eps, which makes it sensitive to gradient scale."""
     return torch.optim.Adam(parameters, lr=0.05, eps=0.1, **options)
 
 
@@ -75,7 +75,7 @@ def make_fabric(namespace: str = "lightning.pytorch", **options: Any) -> Any:
 
 @contextmanager
 def library_warnings() -> Iterator[list[str]]:
-    """Collect the messages of this library's warnings, which are complete after the block."""
+    """Collect this library's warning messages. The list is filled in when the block exits."""
     messages: list[str] = []
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
@@ -88,7 +88,7 @@ def library_warnings() -> Iterator[list[str]]:
 
 
 class Experts:
-    """A shared trunk, and on each rank an expert with buffers. All experts see all rows."""
+    """A shared trunk plus one expert with buffers per rank. Every expert sees every sample."""
 
     topology: Any = Ring
     names: tuple[str, ...] = ("expert",)
@@ -111,22 +111,22 @@ class Experts:
         """Communicate after the optimizer step."""
 
     def tie(self, models: Any) -> None:
-        """Make the ranks' models share what is the same, for the reference."""
+        """Tie the shared modules across the per-rank models, for the single-process reference."""
         for model in models:
             model.trunk = models[0].trunk
 
     def mean_loss(self, models: Any, xs: Sequence[Tensor]) -> Any:
-        """Return the mean of the ranks' losses, computed in one process."""
+        """Return the mean of the per-rank losses, computed in a single process."""
         x = torch.cat(list(xs))
         rows = models[0].trunk(x)
         return (sum(model.expert(rows) for model in models) - x).square().mean()
 
     def after_reference_step(self, models: Any) -> None:
-        """Do what :meth:`after_step` does, in one process."""
+        """Do the single-process equivalent of :meth:`after_step`."""
 
 
 class MeshExperts(Experts):
-    """Two experts, each on two data-parallel ranks that start with different weights."""
+    """Two experts, each replicated on two data-parallel ranks that start with different weights."""
 
     topology = Mesh((2, 2), axes=("data", "expert"))
     axis = "expert"
@@ -147,7 +147,7 @@ class MeshExperts(Experts):
 
 
 class Classes(Experts):
-    """Seven classes in uneven shards, which are a parameter of the root module."""
+    """A seven-class head, sharded unevenly and stored as a parameter of the root module."""
 
     names = ("weight",)
 
@@ -166,7 +166,7 @@ class Classes(Experts):
 
 
 class Stages(Experts):
-    """A pipeline without shared parameters. Rank 1 has none at all, and rank 2 has two layers."""
+    """A pipeline with no shared parameters. Rank 1 has no parameters, and rank 2 has two layers."""
 
     topology = staticmethod(partial(Ring, periodic=False))
     names = ("stage*",)
@@ -239,12 +239,12 @@ JOBS = {"experts": EXPERTS, "classes": Classes(), "stages": Stages(), "gossip": 
 
 
 def jobs_for(size: int) -> list[Experts]:
-    """Return the mesh on 4 ranks, and otherwise all other jobs."""
+    """Return the mesh job if there are 4 ranks, and all the other jobs otherwise."""
     return [MeshExperts()] if size == 4 else list(JOBS.values())
 
 
 class Reference:
-    """All ranks' shards in one process, trained by plain torch."""
+    """Trains every rank's shard in a single process with plain PyTorch."""
 
     def __init__(
         self, job: Experts, size: int, *, clip: float | None = None, accumulate: int = 1
@@ -304,7 +304,7 @@ class Net(nn.Module):
 
 
 class _Hooks:
-    """Runs a job under a Trainer. ``job.mark`` is the only line that concerns the feature."""
+    """Runs a job under a Trainer. ``job.mark`` is the only line specific to ``rank_local``."""
 
     def __init__(
         self: Any, job: Experts, *, marked: bool = True, shard: tuple[int, int] | None = None
@@ -348,15 +348,15 @@ class _Hooks:
 
 
 class Module(_Hooks, pl.LightningModule):
-    """A job for the ``lightning`` package."""
+    """The LightningModule for the ``lightning`` package."""
 
 
 class StandaloneModule(_Hooks, pytorch_lightning.LightningModule):
-    """A job for the ``pytorch_lightning`` package."""
+    """The LightningModule for the ``pytorch_lightning`` package."""
 
 
 class SpawnedExperts(Experts):
-    """The expert is created in the main process, and so starts equal on all ranks."""
+    """Experts that are created in the main process, so they start out identical on all ranks."""
 
     def build(self, model: Any, _rank: int, size: int) -> None:
         super().build(model, 0, size)

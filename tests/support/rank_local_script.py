@@ -1,4 +1,4 @@
-"""Checks experts on a mesh under torchrun: ``python -m tests.support.rank_local_script FOLDER``."""
+"""Tests experts on a mesh under torchrun: ``python -m tests.support.rank_local_script FOLDER``."""
 
 from __future__ import annotations
 

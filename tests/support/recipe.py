@@ -1,4 +1,4 @@
-"""A configurable training job that runs under every runtime and in a single process.
+"""A configurable training job that can run under any framework or in a single process.
 
 The single-process run is the reference. It replaces the Exchange with ``StackedRanks``, which
 stacks the ranks along the first dimension and exchanges data with ``torch.roll``.
@@ -39,12 +39,12 @@ class StackedRanks:
         return Received(from_left=to_right.roll(1, 0), from_right=to_left.roll(-1, 0))
 
     def ring_pass(self, x: Tensor) -> Iterable[tuple[int, Tensor]]:
-        """Return the blocks in the order of their arrival. The sources are placeholders."""
+        """Return the blocks in arrival order. The source ranks are just placeholders."""
         return [(0, x.roll(hop, 0)) for hop in range(self.size)]
 
     def all_reduce(self, mean: Tensor, op: str) -> Tensor:
         del op
-        return mean  # The input already covers the batches of all ranks.
+        return mean  # The input already covers every rank's batch.
 
     def join(self, loss: Tensor) -> Tensor:
         return loss
@@ -60,7 +60,7 @@ class Net(nn.Module):
         exchange: The Exchange or its single-process reference.
         kind: "shift", "async shift" and "ring_pass" select the operation. "checkpoint" and
             "reentrant" run a shift under activation checkpointing. "skip" adds a layer that only
-            odd ranks use. "gossip" exchanges nothing in the forward pass.
+            odd ranks use. "gossip" doesn't communicate in the forward pass.
     """
 
     def __init__(self, exchange: AnyExchange, kind: str) -> None:
@@ -102,7 +102,7 @@ class Net(nn.Module):
 
 
 def compute_loss(local: Tensor, net: Net) -> Tensor:
-    """Return a loss with an exchange of its own. Rank 0 ignores what arrives from the left."""
+    """Compute a loss that makes another exchange. Rank 0 ignores its left neighbor's tensor."""
     if net.kind == "gossip":
         return local.square().mean()
     left, right = net.exchange.exchange(to_left=local * 2, to_right=local.exp())
@@ -113,14 +113,14 @@ def compute_loss(local: Tensor, net: Net) -> Tensor:
 
 
 def make_batch(index: int, exchange: AnyExchange) -> Tensor:
-    """Return this rank's float64 batch, or the stacked batches of all ranks for the reference."""
+    """Return this rank's float64 batch, or all ranks' batches stacked for the reference."""
     generator = torch.Generator().manual_seed(index)
     batch = torch.randn(4, 3, 4, generator=generator, dtype=torch.float64)
     return batch[: exchange.size] if isinstance(exchange, StackedRanks) else batch[exchange.rank]
 
 
 def evaluate(net: Net, batch: Tensor | None = None) -> Tensor:
-    """Return the mean loss of all ranks, on every rank."""
+    """Return the mean loss across ranks. Every rank gets the result."""
     batch = make_batch(99, net.exchange).to(net.head.weight.dtype) if batch is None else batch
     with torch.no_grad():
         return net.exchange.all_reduce(compute_loss(net(batch), net), "mean")
@@ -151,16 +151,17 @@ class Recipe:
         clip: The maximum gradient norm.
         split: Whether the encoder has its own optimizer. Lightning then uses manual optimization.
         precision: A Lightning precision setting.
-        device: The device type, of which each rank uses its current device.
-        overflow: Whether the second batch of the last rank is infinite.
+        device: The device type. Each rank uses its current device of that type.
+        overflow: Whether to fill the last rank's second batch with infinities.
         ddp: Keyword arguments for DistributedDataParallel.
         compiled: Whether to compile the model with ``fullgraph=True``.
         extra_batches: The number of additional batches on rank 0.
         even: Whether to wrap the batches in ``even_steps``.
-        after_step: Called with the model after each step. A true result stops the training.
-        at_end: Called with the model on every rank after the training.
+        after_step: Called with the model after each step. Training stops if it returns a true
+            value.
+        at_end: Called with the model on every rank after training.
         resume: The checkpoint to resume from.
-        save: The path of the checkpoint to save after the training.
+        save: Where to save a checkpoint after training.
     """
 
     kind: str = "shift"
@@ -232,7 +233,7 @@ def run(
     clip: Callable[[Any], object] = lambda _: None,
     no_sync: Callable[[], AbstractContextManager[object]] = nullcontext,
 ) -> None:
-    """Run a custom training loop, using the runtime's functions for backward and optimization."""
+    """Run a custom training loop, using the framework's backward and optimizer functions."""
     for index, batch in enumerate(recipe.batches(net.exchange), start=1):
         last = index % recipe.accumulate == 0
         with nullcontext() if last else no_sync():
@@ -272,7 +273,7 @@ def run_with_torch(
 
 
 def reference(recipe: Recipe, *sizes: int) -> Weights:
-    """Train in a single process on the batches of all ranks, for one epoch per world size."""
+    """Train in a single process on all ranks' batches, running one epoch per given world size."""
     net = recipe.net(StackedRanks(1))
     optimizers = recipe.optimizers(net)
     for size in sizes:

@@ -1,4 +1,4 @@
-"""Reads the autodoc directives of ``docs/reference``, without building the site."""
+"""Reads the autodoc directives in ``docs/reference`` without building the site."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ DIRECTIVE = re.compile(r"\.\. auto(?P<kind>\w+):: (?P<name>[\w.]+).*(?P<options>
 
 
 def documented_objects() -> list[object]:
-    """Return the classes and functions for which the reference has an entry."""
+    """Return the classes and functions that are documented in the API reference."""
     text = "\n".join(page.read_text("utf-8") for page in ROOT.glob("docs/reference/*.md"))
     objects = []
     for directive in DIRECTIVE.finditer(text):

@@ -1,4 +1,4 @@
-"""The features that the tests use, and that older releases of Lightning or torch lack."""
+"""Detects features that the tests use but that older Lightning or PyTorch releases don't have."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from torch.torch_version import TorchVersion
 HAS_MODEL_PARALLEL = hasattr(pl.strategies, "ModelParallelStrategy")
 HAS_WEIGHT_AVERAGING = hasattr(pl.callbacks, "EMAWeightAveraging")
 LOADS_BEFORE_CONFIGURE_MODEL = lightning.__version__.startswith("2.1.")
-EXITS_ON_INTERRUPT = TorchVersion(lightning.__version__) >= "2.4"  # Before, fit() just returns.
+EXITS_ON_INTERRUPT = TorchVersion(lightning.__version__) >= "2.4"  # Earlier, fit() returns.
 FabricModelParallel: Any = getattr(lightning.fabric.strategies, "ModelParallelStrategy", None)
 MixedPrecision: Any = (
     getattr(pl.plugins, "MixedPrecision", None) or vars(pl.plugins)["MixedPrecisionPlugin"]
@@ -32,7 +32,7 @@ needs_weight_averaging = pytest.mark.skipif(
 
 
 def if_accepted(function: Any, **options: Any) -> dict[str, Any]:
-    """Return those of the keyword arguments that a function has in this Lightning."""
+    """Return only the keyword arguments that ``function`` accepts in this Lightning version."""
     parameters = inspect.signature(function).parameters
     return {name: value for name, value in options.items() if name in parameters}
 
@@ -48,10 +48,10 @@ needs_trusted_checkpoints = pytest.mark.skipif(
 )
 
 if not _TRUSTS_CHECKPOINTS:
-    # Such a release saves a checkpoint's directory as a Path, which torch.load would refuse.
+    # These releases save the checkpoint directory as a Path, which torch.load would reject.
     torch.serialization.add_safe_globals([PosixPath])
 
-# These are the marks of a case that runs Inductor on CPUs.
+# Marks for test cases that run Inductor on CPUs.
 INDUCTOR_MARKS = [
     pytest.mark.skipif(
         not shutil.which(os.environ.get("CXX", "c++")), reason="Inductor needs a C++ compiler."

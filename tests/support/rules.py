@@ -1,4 +1,4 @@
-"""Inputs and checks that the tests of the rules for sharded tensors share."""
+"""Inputs and checks shared by the tests for sharded tensor rules."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ from tests.support.sharded import MESHES, Function, check, gather_debug_mode, no
 FIELD = noise(2, 4, 7, 5)
 KERNEL = noise(4, 4, 3, 3)
 CHANNELS = noise(4)
-LABELS = FIELD.sin().argmax(1).index_fill(1, torch.arange(3), -100)  # Some shards have no label.
+LABELS = FIELD.sin().argmax(1).index_fill(1, torch.arange(3), -100)  # Some shards get no labels.
 
 
 class Placement(NamedTuple):
-    """A way to shard ``FIELD``, and whether a function may then gather it."""
+    """A way to shard ``FIELD``, and whether functions are allowed to gather it in that case."""
 
     mesh: tuple[int, ...]
     zigzag: bool = False
@@ -37,7 +37,7 @@ PLACEMENTS = {str(mesh): Placement(mesh) for mesh in MESHES}
 PLACEMENTS["zigzag"] = Placement((3,), zigzag=True, may_gather=True)
 PLACEMENTS["one or two rows each"] = Placement((5,), may_gather=True)
 PLACEMENTS["an empty shard"] = Placement((3,), uneven=True)
-QUICK_PLACEMENTS = ("(3,)", "(2, 2)")  # The others are slow tests.
+QUICK_PLACEMENTS = ("(3,)", "(2, 2)")  # The others are marked as slow.
 
 every_placement = pytest.mark.parametrize(
     "placement",
@@ -52,7 +52,7 @@ rank_counts = pytest.mark.parametrize("size", [2, 5, pytest.param(32, marks=pyte
 
 
 def with_empty_shard(x: Tensor) -> Tensor:
-    """Give the first of three ranks no rows and the last one a single row, as from_local can."""
+    """Reshard so that rank 0 has no rows and rank 2 has just one, as can happen with from_local."""
     if not is_split(x):
         return x
     layout = layout_of(x)
@@ -70,7 +70,7 @@ def check_stays_sharded(function: Function, placement: Placement) -> None:
 
 
 def check_gathers(function: Function, mesh: tuple[int, ...], need: str | None = None) -> None:
-    """Check that a function is exact, and that its gather is reported with the rule's ``need``."""
+    """Check that a function is exact, and that it reports a gather along with the ``need`` hint."""
     check(function, FIELD, mesh)
     message = r"gathers [\d,]+ bytes"
     if need is not None:
@@ -80,7 +80,7 @@ def check_gathers(function: Function, mesh: tuple[int, ...], need: str | None = 
 
 
 def check_half_precision(function: Function, dtype: torch.dtype, size: int) -> None:
-    """Check that the output and the gradient on ``size`` ranks are as accurate as torch's."""
+    """Check that the output and gradient on ``size`` ranks are as accurate as plain PyTorch's."""
     x = (noise(4, 4, 5 * size, 6) + 3).to(dtype)
     sharded = run(function, x, (size,))
     one_process = run(function, x, (1,))
@@ -98,7 +98,7 @@ def check_autocast(function: Function) -> None:
 
 
 def check_saves_only_the_input(function: Function) -> None:
-    """Check that backward keeps no copy of the input, such as one with halos."""
+    """Check that only the input itself is saved for backward, and no copy (e.g. with halos)."""
 
     def program(adapter: Adapter) -> None:
         exchange = Exchange(Mesh((2, 2)), adapter)

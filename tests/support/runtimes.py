@@ -1,4 +1,4 @@
-"""Runs a training recipe under any runtime.
+"""Runs a training recipe under any of the supported frameworks.
 
 ``lightning_runners.py`` is imported lazily, because importing Lightning takes seconds.
 """
@@ -26,7 +26,7 @@ __all__ = ["train"]
 
 
 def train(runtime: str, recipe: Recipe, **overrides: Any) -> Weights:
-    """Train on this rank, or on ranks that the runtime launches, and return the weights.
+    """Train on this rank, or on ranks that the framework launches, and return the weights.
 
     Args:
         runtime: "lightning", "fabric", "raw", "accelerate" or "deepspeed".

@@ -1,4 +1,4 @@
-"""Helpers for the tests of ``gather_samples``."""
+"""Helpers for the ``gather_samples`` tests."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class Pair(NamedTuple):
 
 
 def on_ranks(size: int) -> Callable[[Callable[[Exchange], None]], None]:
-    """Run the decorated function at once, on a simulated ring."""
+    """Run the decorated function immediately on a simulated ring."""
 
     def run(program: Callable[[Exchange], None]) -> None:
         simulate(size, lambda adapter: program(Exchange(Ring, adapter)))
@@ -34,7 +34,7 @@ def on_ranks(size: int) -> Callable[[Callable[[Exchange], None]], None]:
 
 
 def assert_rejected(message: str, outputs: Any, loader: Any, exchange: Exchange) -> None:
-    """Check that this rank raises, and that the ranks can go on afterward."""
+    """Check that this rank raises an error and that the ranks can still communicate afterward."""
     with pytest.raises(ArgumentError, match=f"(?s)gather_samples: .*{message}"):
         gather_samples(outputs, exchange, loader=loader)
     assert exchange.all_reduce(1) == exchange.size

@@ -1,7 +1,7 @@
 """The script for launcher tests: ``python -m tests.support.script RUNTIME FOLDER [STRATEGY]``.
 
 Every rank trains and saves its results to ``FOLDER/<rank>.pt``. The environment variables ``HOSTS``
-(default 1) and ``RANKS`` (default 2) set the number of nodes and of ranks per node.
+(default 1) and ``RANKS`` (default 2) set the number of nodes and the number of ranks per node.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ __all__ = ["check_reports", "main"]
 
 
 def report(folder: Path, net: Net) -> None:
-    """Save the rank information, process ID and weights of this process."""
+    """Save this process's rank information, process ID and weights."""
     assert isinstance(net.exchange, Exchange)
     context = net.exchange._endpoint.settings.adapter.context()
     ranks = (context.rank, context.size, context.local_rank, context.node_rank)
@@ -34,7 +34,7 @@ def report(folder: Path, net: Net) -> None:
 
 
 def check_reports(folder: Path, size: int = 2, per_host: int = 2, epochs: int = 1) -> None:
-    """Assert that each process had the expected ranks and matches the single-process weights."""
+    """Assert that each process had the expected rank and matched the single-process weights."""
     expected = reference(Recipe(precision="32-true"), *[size] * epochs)
     processes = set()
     for rank in range(size):
@@ -47,7 +47,7 @@ def check_reports(folder: Path, size: int = 2, per_host: int = 2, epochs: int = 
 
 
 def die_once(mark: Path, net: Net) -> None:
-    """Kill the last rank after its first step, in the first attempt."""
+    """Kill the last rank after its first step, but only on the first attempt."""
     if net.exchange.rank == net.exchange.size - 1 and not mark.exists():
         mark.touch()
         os.kill(os.getpid(), signal.SIGKILL)

@@ -1,4 +1,4 @@
-"""Compares a function of a sharded tensor with the same function in one process."""
+"""Compares a function's results on a sharded tensor with its single-process results."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def noise(*shape: int) -> Tensor:
 
 
 def on_mesh(function: Function, full: Tensor, shape: tuple[int, ...], zigzag: bool = False) -> Any:
-    """Call ``function(split)`` on each rank. ``split`` shards dimension 2, and 3 on a 2-D mesh."""
+    """Call ``function(split)`` on each rank. ``split`` shards dim 2, plus dim 3 on a 2-D mesh."""
 
     def program(adapter: Adapter) -> Any:
         exchange, dims = Exchange(Mesh(shape), adapter), {2 + i: i for i in range(len(shape))}
@@ -50,7 +50,7 @@ def on_mesh(function: Function, full: Tensor, shape: tuple[int, ...], zigzag: bo
 def run(
     function: Function, full: Tensor, shape: tuple[int, ...], order: int = 1, zigzag: bool = False
 ) -> list[Tensor]:
-    """Return the output and the input gradient, on which the ranks must agree."""
+    """Return the output and the input gradient, checking that they're the same on all ranks."""
 
     def differentiate(split: Function) -> list[Tensor]:
         x = full.clone().requires_grad_()
@@ -69,7 +69,7 @@ def run(
 
 
 def check(function: Function, full: Tensor, shape: tuple[int, ...], **options: Any) -> None:
-    """Compare with one rank, on which ``shard`` returns a plain tensor."""
+    """Compare the results with a single-rank run, where ``shard`` returns a plain tensor."""
     actual, expected = run(function, full, shape, **options), run(function, full, (1,), **options)
     context = f"{function} on {tuple(full.shape)} over {shape}"
     torch.testing.assert_close(actual, expected, rtol=1e-10, atol=1e-10, msg=context.__add__)

@@ -1,8 +1,8 @@
-"""Lets simulated ranks take the path of GPUs in an uneven ``all_to_all``.
+"""Lets simulated ranks use the GPU code path for an uneven ``all_to_all``.
 
-The library's plans and envelopes are the real ones. A stand-in for NCCL moves the parts as messages
-of the simulation. Unlike the CUDA emulator, it has no streams and no connections, but it can run
-hundreds of ranks.
+The library builds its real plans and envelopes, and a stand-in for NCCL sends the chunks as
+simulated messages. Unlike the CUDA emulator, it doesn't model streams or connections, but it can
+run hundreds of ranks.
 """
 
 from __future__ import annotations
@@ -20,9 +20,10 @@ from collectives._protocol.transport import Message, Transport, Work
 
 
 def use_simulated_nccl(exchange: Exchange, *, moves_data: bool = True) -> None:
-    """Make this simulated rank treat CPU tensors as if NCCL carried them.
+    """Make this simulated rank treat CPU tensors as if they were sent over NCCL.
 
-    With ``moves_data=False``, the results stay uninitialized, which is much faster on many ranks.
+    With ``moves_data=False``, the results are left uninitialized, which is much faster with many
+    ranks.
     """
     connection: Any = exchange._endpoint.communicator.connection
     connection.has_device_backend = True
@@ -39,7 +40,7 @@ def sent_envelopes(exchange: Exchange) -> Counter[int]:
 def _all_to_all(
     transport: Transport, plan: Plan, sources: Sequence[Tensor], outputs: Sequence[Tensor]
 ) -> list[Work]:
-    """Move the parts, and wait for them, so that no work remains."""
+    """Send and receive the chunks synchronously, so there's no pending work to return."""
     ranks = plan.ranks or range(transport.size)
     works: list[Work] = []
     directions = [(sources, plan.sends, False), (outputs, plan.receives, True)]
@@ -48,5 +49,5 @@ def _all_to_all(
             for peer, chunk in zip(ranks, x.split(transfer.splits), strict=True):
                 works += transport.post([Message(chunk, peer, receive)], plan.name)
     for work in works:
-        work.wait(0)  # A simulation ignores deadlines.
+        work.wait(0)  # The simulator ignores deadlines.
     return []

@@ -1,4 +1,4 @@
-"""A store that measures its traffic, for tests of how a protocol scales."""
+"""A store that measures its traffic, for testing how protocols scale."""
 
 from __future__ import annotations
 
@@ -17,11 +17,12 @@ if TYPE_CHECKING:
 class CountingStore(Store):
     """A thread-safe, in-process store that counts what a ``TCPStore`` would send and receive.
 
-    A ``PrefixStore`` can wrap it, but does not keep it alive, so hold a reference to it. Reading a
-    missing key raises instead of waiting.
+    You can wrap it in a ``PrefixStore``, but that won't keep it alive, so keep your own reference
+    to it. Reading a missing key raises an error instead of waiting.
 
     Attributes:
-        bytes: The total size of all keys and values, in both directions. A number counts as 8.
+        bytes: The total size of all keys and values, in both directions. A number counts as 8
+            bytes.
         operations: The number of calls, each of which would be one request.
         largest_value: The size in bytes of the largest value that was written or read.
     """
@@ -29,7 +30,8 @@ class CountingStore(Store):
     def __init__(self) -> None:
         super().__init__()
         self.bytes = self.operations = self.largest_value = 0
-        # Windows has no HashStore, and a FileStore takes minutes for thousands of ranks.
+        # Use a dict, because Windows has no HashStore and a FileStore takes minutes with thousands
+        # of ranks.
         self._values: dict[str, builtins.bytes] = {}
         self._lock = Lock()
 

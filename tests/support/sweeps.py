@@ -1,7 +1,7 @@
-"""Compares calls on sharded tensors with plain torch, for the sweeps over torch's test databases.
+"""Compares calls on sharded tensors with plain PyTorch, for sweeps over its test databases.
 
-Importing those databases is slow and changes global state, and so does this harness. A sweep
-therefore runs in a process of its own, and simulates the ranks of each case there.
+Importing those databases is slow and changes global state, and the same goes for this harness. Each
+sweep therefore runs in a separate process, where it simulates the ranks for every case.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from collectives.testing._world import World
 
 T = TypeVar("T")
 Observations = dict[str, Any]
-# How the backward pass starts. Each way gives the operation another kind of output gradient.
+# Ways to start the backward pass. Each one gives the operation a different kind of output gradient.
 Backward = Literal["gathered loss", "sharded loss", "plain gradient", "second order"]
 BACKWARDS: Sequence[Backward] = ("gathered loss", "sharded loss", "plain gradient", "second order")
 
@@ -39,14 +39,14 @@ in_own_process = pytest.mark.ranks(1, backend=None, timeout=1200)
 
 @dataclass(frozen=True)
 class Call:
-    """A function or a module, and plain arguments for it."""
+    """A function or module, and the unsharded arguments to call it with."""
 
     label: str
     function: Callable[..., Any]
     args: Sequence[Any]
     kwargs: Mapping[str, Any]
     differentiable: bool = True
-    initialized: bool = True  # Whether the values of the result are defined.
+    initialized: bool = True  # False if the result's values are undefined.
 
     def tensors(self) -> list[Tensor]:
         return [x for x in tree_leaves((self.args, self.kwargs)) if isinstance(x, Tensor)]
@@ -54,17 +54,17 @@ class Call:
 
 @dataclass(frozen=True)
 class Sharding:
-    """How the tensors of a call are sharded, and how it is differentiated."""
+    """How to shard a call's tensors, and how to run its backward pass."""
 
     mesh: tuple[int, ...]
     zigzag: bool
-    dims: Mapping[int, Mapping[int, int]]  # The index of a tensor -> a dimension -> a mesh axis
+    dims: Mapping[int, Mapping[int, int]]  # Tensor index -> dimension -> mesh axis.
     backward: Backward
     channels_last: bool = False  # Whether dimension 1 of the first tensor is innermost in memory.
 
 
 def shardings(call: Call, rng: random.Random) -> Iterator[Sharding]:
-    """Shard the first tensor along each dimension in turn, and then any of the tensors."""
+    """Yield a sharding for each dimension of the first tensor, then one for random tensors."""
     ndims = [x.dim() * (x.layout == torch.strided) for x in call.tensors()]
     mesh: tuple[int, ...]
     for dim in range(ndims[0] if ndims else 0):
@@ -90,12 +90,12 @@ def some(items: Sequence[T], count: int, rng: random.Random) -> list[T]:
 
 
 def weights_for(y: Tensor) -> Tensor:
-    """Return an output gradient whose elements all differ, without using a random generator."""
+    """Return an output gradient with all-distinct elements, without using the RNG."""
     return torch.arange(1.0, y.numel() + 1, dtype=torch.float64).sin().view(y.shape)
 
 
 def snapshot(tree: Any) -> list[Any]:
-    """Return plain copies of the leaves."""
+    """Return unsharded copies of a pytree's leaves."""
     return [
         full_tensor(x.detach()).clone() if isinstance(x, Tensor) else x for x in tree_leaves(tree)
     ]
@@ -122,7 +122,7 @@ def _differentiate(outputs: list[Tensor], inputs: list[Tensor], how: Backward) -
 
 
 def _observe(call: Call, sharding: Sharding, exchange: Exchange | None) -> Observations:
-    """Run the call, on plain tensors if there is no exchange, and return all that it affects."""
+    """Run the call, unsharded if ``exchange`` is None, and return all of its observable effects."""
     leaves, structure = tree_flatten((list(call.args), dict(call.kwargs)))
     positions = [i for i, x in enumerate(leaves) if isinstance(x, Tensor)]
     sources = [x.detach().clone() for x in call.tensors()]
@@ -134,7 +134,7 @@ def _observe(call: Call, sharding: Sharding, exchange: Exchange | None) -> Obser
             dims = dict(sharding.dims[index])
             x = shard(source, exchange, dims, zigzag=sharding.zigzag, check=False)
         else:
-            x = source.clone()  # Operations cannot write to a leaf.
+            x = source.clone()  # In-place operations aren't allowed on a leaf.
         leaves[positions[index]] = x
     args, kwargs = tree_unflatten(leaves, structure)
     inputs = [leaves[i] for i in positions]
@@ -155,7 +155,7 @@ def _observe(call: Call, sharding: Sharding, exchange: Exchange | None) -> Obser
     seen["gradients"] = snapshot([x.grad for x in sources])
     seen["parameter gradients"] = snapshot([x.grad for x in parameters])
 
-    # A write to an input must reach exactly those outputs that are views of it.
+    # Writing to an input must change the outputs that are views of it, and no others.
     for index in sharding.dims:
         inputs[index].detach().fill_(1)
     seen["outputs after a write"] = snapshot(outputs)
@@ -163,7 +163,7 @@ def _observe(call: Call, sharding: Sharding, exchange: Exchange | None) -> Obser
 
 
 def _average_parameter_gradients(ranks: list[Observations]) -> None:
-    """Do what DDP does."""
+    """Average the parameter gradients across ranks, as DDP would."""
     by_parameter = zip(*(seen.get("parameter gradients", []) for seen in ranks), strict=True)
     means = [None if all(g is None for g in gs) else sum(gs) / len(gs) for gs in by_parameter]
     for seen in ranks:
@@ -172,7 +172,7 @@ def _average_parameter_gradients(ranks: list[Observations]) -> None:
 
 
 def difference(actual: Observations, expected: Observations) -> str | None:
-    """Describe the first observation that is not that of one process."""
+    """Describe the first observation that differs from the single-process result, if any."""
     dtypes = {x.dtype for x in tree_leaves(expected) if isinstance(x, Tensor)}
     tolerance = 1e-4 if dtypes & {torch.float32, torch.complex64} else 1e-8
     for name, values in expected.items():
@@ -196,7 +196,7 @@ _pause = World._pause
 
 
 def _pause_with_own_generator(world: World, rank: int) -> None:
-    """Give each simulated rank its own state of the default generator, as a process has."""
+    """Give each simulated rank its own default RNG state, as if it were a separate process."""
     state = torch.get_rng_state()
     _pause(world, rank)
     torch.set_rng_state(state)
@@ -204,7 +204,7 @@ def _pause_with_own_generator(world: World, rank: int) -> None:
 
 @dataclass
 class Results:
-    """The cases of a sweep by outcome, and then by operation."""
+    """A sweep's cases, grouped by outcome and then by operation."""
 
     exact: defaultdict[str, list[str]] = field(default_factory=lambda: defaultdict(list))
     raises: defaultdict[str, list[str]] = field(default_factory=lambda: defaultdict(list))
@@ -212,7 +212,7 @@ class Results:
     gathers: defaultdict[str, list[str]] = field(default_factory=lambda: defaultdict(list))
 
     def add(self, name: str, call: Call, sharding: Sharding) -> None:
-        """Run and classify one case, unless plain torch rejects it."""
+        """Run one case and record its outcome. Skip it if plain PyTorch doesn't support it."""
         try:
             expected = _observe(call, sharding, None)
         except Exception:  # noqa: BLE001 - For example, a derivative is not implemented.
@@ -258,7 +258,7 @@ class Results:
         )
 
     def check(self, may_raise: Iterable[str]) -> None:
-        """Fail if an operation is wrong, or raises unexpectedly."""
+        """Fail if any operation gave a wrong result or raised an unexpected error."""
         print(self.summary())
         unexpected = {name: self.raises[name] for name in self.raises.keys() - set(may_raise)}
         failures = [
@@ -273,10 +273,10 @@ class Results:
 def sweep(
     operations: Iterable[tuple[str, Sequence[Call]]], *, calls: int, cases: int | None = None
 ) -> Results:
-    """Shard up to ``calls`` calls of each operation, and run up to ``cases`` of those cases."""
+    """For each operation, shard up to ``calls`` calls and run up to ``cases`` of the shardings."""
     results = Results()
     for name, candidates in operations:
-        rng = random.Random(name)  # The cases of an operation do not depend on the others.
+        rng = random.Random(name)  # Keep each operation's cases independent of the others.
         usable = [c for c in candidates if any(x.dim() for x in c.tensors())]
         pairs = [(c, s) for c in some(usable, calls, rng) for s in shardings(c, rng)]
         for call, sharding in some(pairs, cases or len(pairs), rng):

@@ -1,6 +1,7 @@
-"""Pytest plugin and markers for the tests that macOS or Windows cannot run.
+"""Pytest plugin and markers for tests that can't run on macOS or Windows.
 
-A test with the marker ``ranks`` needs nothing from here to be skipped on Windows.
+Tests with the ``ranks`` marker are skipped on Windows automatically, so they don't need these
+markers.
 """
 
 from __future__ import annotations
@@ -14,19 +15,19 @@ import pytest
 
 IS_WINDOWS = os.name == "nt"
 _TESTS = Path(__file__).parents[1]
-# These name signals that Windows lacks, so they cannot even be imported there.
+# These tests refer to signals that Windows doesn't have, so they can't even be imported there.
 _POSIX_ONLY = ["adapters/test_preemption.py", "faults/test_faults.py", "hosts", "slurm"]
 
 needs_fork = pytest.mark.skipif(IS_WINDOWS, reason="Windows cannot fork.")
 
 
 def needs_posix(feature: str) -> pytest.MarkDecorator:
-    """Skip a test on Windows, and name the feature that is missing there."""
+    """Skip a test on Windows, giving the missing ``feature`` as the reason."""
     return pytest.mark.skipif(IS_WINDOWS, reason=f"Windows lacks {feature}.")
 
 
 def needs_linux(feature: str) -> pytest.MarkDecorator:
-    """Skip a test on macOS and Windows, and name the feature that is missing there."""
+    """Skip a test on macOS and Windows, giving the missing ``feature`` as the reason."""
     return pytest.mark.skipif(sys.platform != "linux", reason=f"Only Linux has {feature}.")
 
 

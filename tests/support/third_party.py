@@ -1,4 +1,4 @@
-"""Compares a step of a converted model with one process: values, gradients, memory and gathers."""
+"""Compares a converted model's values, gradients, memory and gathers with a single-process run."""
 
 from __future__ import annotations
 
@@ -20,14 +20,15 @@ from tests.support.sharded import gather_debug_mode
 
 
 class Job(NamedTuple):
-    """A model, its conversion, and a step that returns the loss and other values to compare."""
+    """A model, a function to convert it, and a step that returns the loss and other values."""
 
     model: nn.Module
     convert: Callable[[Any, Exchange], nn.Module]
     step: Callable[[Any], dict[str, Tensor]]
     tolerance: float = 1e-9
-    # A rank may save this much more than its share, relative to one process. Halos, statistics and
-    # plain targets are not divided among the ranks.
+    # How much a rank's saved activations may exceed its even share, as a fraction of the
+    # single-process total. This allows for halos, statistics and unsharded targets, which aren't
+    # divided among the ranks.
     memory_overhead: float = 0.07
 
 
@@ -39,11 +40,11 @@ class Result(NamedTuple):
 
 
 def run(job: Job, exchange: Exchange | None = None) -> Result:
-    """Take a step with a copy of the model, which is converted if there is an Exchange."""
+    """Run one step on a copy of the model, converting it first if ``exchange`` is given."""
     model = copy.deepcopy(job.model)
     if exchange is not None:
         model = job.convert(model, exchange)
-    storages = {}  # Holding a storage keeps its address from being reused.
+    storages = {}  # Keep the storages alive so that their addresses aren't reused.
 
     def record(x: Tensor) -> Tensor:
         storage = to_local(x.detach()).untyped_storage()
@@ -64,14 +65,14 @@ def run(job: Job, exchange: Exchange | None = None) -> Result:
 
 @contextmanager
 def record_gathers() -> Iterator[dict[str, int]]:
-    """Collect the operations that gather, with the largest number of bytes of each."""
+    """Record which operations trigger a gather, and the largest gather for each, in bytes."""
     gathers: dict[str, int] = {}
     with gather_debug_mode("warn"), warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("ignore")
         warnings.simplefilter("always", GatherWarning)
         yield gathers
     for warning in caught:
-        print(warning.message)  # It names the line of code, should the test fail.
+        print(warning.message)  # If the test fails, this shows which line caused the gather.
         operation, _, size, *_ = str(warning.message).removeprefix("aten.").split()
         gathers[operation] = max(gathers.get(operation, 0), int(size.replace(",", "")))
 
@@ -85,7 +86,7 @@ def check_job(
     *,
     may_gather: Collection[str] = (),
 ) -> None:
-    """Run a job on a mesh, add a row to the test summary, and compare with one process."""
+    """Run a job on a mesh, add a row to the test summary, and compare with a single process."""
     mesh = Mesh(shape, periodic=True)
 
     def program(adapter: Adapter) -> Result:

@@ -1,4 +1,4 @@
-"""A test mode in which 3 to 5 ranks take the code paths of a large job.
+"""A test mode that makes 3 to 5 ranks use the same code paths as a large job.
 
 Set ``LARGE_JOB=1`` for pytest, ``make faults`` or ``make programs``. It lowers the thresholds in
 this process and its forks. ``docs/maintaining.md`` explains each threshold.
@@ -24,10 +24,10 @@ LOWERED: list[tuple[ModuleType, str, int]] = [
     (algorithms, "MAX_DIRECT_RANKS", 1),
     (host, "MAX_FULL_MESH_SIZE", 1),
     (losses, "_MAX_RANKS_TO_GATHER_SUMS", 1),
-    (transport, "_EAGER_BUDGET_BYTES", 256 << 10),  # 4 ranks get the eager limit of 1,024.
+    (transport, "_EAGER_BUDGET_BYTES", 256 << 10),  # Same eager limit on 4 ranks as on 1,024.
     (device, "MAX_BATCH_SIZE", 4),
     (device, "_MESSAGES_PER_ROUND", 1),
-    (store, "_POLLS_PER_SECOND", 40),  # 4 ranks poll as rarely as 400.
+    (store, "_POLLS_PER_SECOND", 40),  # 4 ranks poll as slowly as 400 normally would.
     (endpoint, "_MAX_CACHED_TRANSFERS", 128),
 ]
 

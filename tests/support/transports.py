@@ -1,4 +1,4 @@
-"""Selects how the CPU ranks of a test communicate."""
+"""Selects the transport that a test's CPU ranks communicate over."""
 
 from __future__ import annotations
 
@@ -6,12 +6,13 @@ import pytest
 
 from collectives._network.transports import tcp
 
-# Linux uses the first two. macOS and Windows use the sockets, whichever one a test asks for.
+# Linux uses the first two. macOS and Windows always use sockets, no matter which one a test
+# requests.
 TRANSPORTS = ("same_host", "gloo", "sockets")
 
 
 def use_transport(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Call this on every rank, before the first exchange."""
+    """Select a transport. Call this on every rank before the first exchange."""
     assert name in TRANSPORTS
     monkeypatch.setenv("COLLECTIVES_SAME_HOST", "on" if name == "same_host" else "off")
     if name == "sockets":

@@ -1,4 +1,4 @@
-"""Layers, losses, and operations with unusual arguments, as functions of one tensor."""
+"""Layers, losses and operations with unusual arguments, wrapped as functions of one tensor."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def convolution(ring: Exchange) -> Forward:
 
 
 def loss(loss_type: Callable[..., torch.nn.Module], scalars: int, ring: Exchange) -> Forward:
-    """Call a loss with its scale and bias both as Python numbers and as tensors."""
+    """Call a loss twice, passing its scale and bias as Python numbers and then as tensors."""
     criterion = loss_type(ring)
     numbers = (2.0, -1.0)[:scalars]
     return lambda x: criterion(x, x.sin(), *numbers) + criterion(x, x.cos(), *x[0, :scalars])

@@ -1,21 +1,22 @@
-"""Runs torch's real CUDA build without a GPU, and reports races and mismatched NCCL calls. ::
+"""Runs PyTorch's real CUDA build without a GPU, reporting races and mismatched NCCL calls. ::
 
     python -m tests.support.cuda_emulator torchrun --nproc-per-node 2 train.py
 
-A preloaded library stands in for the CUDA runtime, the driver and NCCL. Everything above it is
-torch's own code. docs/maintaining.md lists what this can and cannot show.
+A preloaded library stands in for the CUDA runtime, the driver and NCCL. Everything above that layer
+is PyTorch's own code. See docs/maintaining.md for what the emulator can and can't detect.
 
-``native/streams``       streams as vector clocks, and the race detector
-``native/runtime``       devices, memory, streams and events
-``native/graphs``        the capture and replay of CUDA graphs
-``native/nccl``          NCCL's API, on top of ``native/communicator``
-``native/operators``     runs ATen's CUDA operators with the values of its CPU kernels
+``native/streams``       models streams as vector clocks and detects races
+``native/runtime``       implements devices, memory, streams and events
+``native/graphs``        captures and replays CUDA graphs
+``native/nccl``          implements NCCL's API on top of ``native/communicator``
+``native/operators``     runs ATen's CUDA operators using its CPU kernels to compute the values
 ``native/counters``      counts kernels and NCCL calls
-``native/ledger``        counts memory, NCCL's connections and the bytes that they move
-``startup``              installs those operators when a process imports torch
+``native/ledger``        tracks memory, NCCL connections and the bytes sent over them
+``startup``              installs the emulated operators when a process imports torch
 
-The emulator describes CUDA and NCCL, so it must never be relaxed to make a test pass. If a report
-is not caused by this library, show that with a test that reproduces it without the library.
+The emulator models how CUDA and NCCL really behave, so never loosen it just to make a test pass. If
+you think a report isn't caused by this library, prove it with a test that reproduces the report
+without the library.
 """
 
 from __future__ import annotations
@@ -26,29 +27,32 @@ from collections import Counter
 from pathlib import Path
 from typing import NamedTuple
 
-BUILD_VARIABLE = "EMULATOR_BUILD"  # The directory of the compiled libraries.
-DIRECTORY_VARIABLE = "EMULATOR_DIR"  # The processes of a job share their messages and reports here.
-SERIAL_VARIABLE = "EMULATOR_SERIAL"  # With "1", a device runs only one NCCL kernel at a time.
-# Processes with different numbers here have different GPUs, so a job may have any number of ranks.
+BUILD_VARIABLE = "EMULATOR_BUILD"  # The directory containing the compiled libraries.
+DIRECTORY_VARIABLE = "EMULATOR_DIR"  # Where a job's processes share messages and reports.
+SERIAL_VARIABLE = "EMULATOR_SERIAL"  # If "1", each device runs only one NCCL kernel at a time.
+# Processes with different values of this variable get separate GPUs, so a job can have any number
+# of ranks.
 MACHINE_VARIABLE = "EMULATOR_MACHINE"
 
 IS_ACTIVE = BUILD_VARIABLE in os.environ
 
 
 class Communicator(NamedTuple):
-    """What an NCCL communicator costs this rank. Its memory and its traffic are only modeled.
+    """An NCCL communicator's cost on this rank. Memory and traffic are modeled, not measured.
 
     Args:
         size: The number of ranks.
-        has_ring: Whether a collective has connected it.
-        send_peers: The number of other ranks that are connected for sending.
-        receive_peers: The number of other ranks that are connected for receiving.
-        memory: The bytes of its connections, which are outside of torch's allocator. The sizes are
-            those of NCCL 2.30 inside one node of eight H100s, whatever the number of ranks.
-        bytes_moved: The bytes that this rank has sent to others, if NCCL uses its ring algorithms.
-            With ``n`` ranks, an all-gather or a reduce-scatter counts ``(n - 1) / n`` of the whole
-            buffer, and an all-reduce twice that. A broadcast or a reduce counts the buffer on every
-            rank. An all-to-all, a gather and a scatter count as their messages.
+        has_ring: Whether the ring is connected, which happens on the first collective.
+        send_peers: The number of peers that this rank has a send connection to.
+        receive_peers: The number of peers that this rank has a receive connection from.
+        memory: The memory used by the connections, in bytes. This is outside PyTorch's allocator.
+            Buffer sizes are based on NCCL 2.30 on a single node with eight H100s, regardless of the
+            number of ranks.
+        bytes_moved: The number of bytes this rank has sent to others, assuming NCCL uses its ring
+            algorithms. With ``n`` ranks, an all-gather or reduce-scatter counts ``(n - 1) / n`` of
+            the full buffer, and an all-reduce counts twice that. A broadcast or reduce counts the
+            full buffer on every rank. All-to-all, gather and scatter count their individual
+            messages.
     """
 
     size: int
@@ -60,7 +64,7 @@ class Communicator(NamedTuple):
 
 
 def read_reports(directory: Path) -> list[str]:
-    """Return the distinct reports of a job that has ended, including unmatched NCCL calls."""
+    """Return a finished job's reports, including unmatched NCCL calls, with duplicates merged."""
     file = directory / "reports"
     reports = file.read_text().splitlines() if file.exists() else []
     reports += sorted(f"unmatched: {link.readlink()}" for link in directory.glob("*.unmatched"))
@@ -83,7 +87,7 @@ def count_nccl_calls() -> int:
 
 
 def communicators() -> list[Communicator]:
-    """Return the live communicators of this process, in the order of their creation."""
+    """Return this process's live communicators, in creation order."""
     fields = (ctypes.c_int64 * len(Communicator._fields))()
     found: list[Communicator] = []
     while ctypes.CDLL(None).emulator_communicator(len(found), fields):
@@ -93,8 +97,8 @@ def communicators() -> list[Communicator]:
 
 
 def leave_free(nbytes: int) -> None:
-    """Let torch's allocator and NCCL take only ``nbytes`` more of the current device's memory.
+    """Let PyTorch's allocator and NCCL allocate only ``nbytes`` more on the current device.
 
-    The blocks that torch has cached count as taken. Memory that is freed later can be taken again.
+    Blocks cached by PyTorch count as used. Any memory that's freed later becomes available again.
     """
     ctypes.CDLL(None).emulator_leave_free(ctypes.c_int64(nbytes))

@@ -1,4 +1,4 @@
-"""Run a command on emulated GPUs. It fails if the command fails or the emulator reports a fault."""
+"""Run a command on emulated GPUs. Fails if the command fails or the emulator reports a problem."""
 
 from __future__ import annotations
 
@@ -15,15 +15,16 @@ from .build import BuildError, build
 
 
 def environment(libraries: Path, directory: str) -> dict[str, str]:
-    """Return the environment in which a process and all of its children use the emulator."""
+    """Return environment variables that enable the emulator for a process and its children."""
     search_paths = {
-        "LD_PRELOAD": "libemulator.so",  # The loader would split a full path at its spaces.
+        "LD_PRELOAD": "libemulator.so",  # Not a full path, as the loader would split it on spaces.
         "LD_LIBRARY_PATH": libraries,
         "PYTHONPATH": Path(__file__).with_name("startup"),
-        "PATH": Path(sys.executable).parent,  # The libraries fit only this environment's torch.
+        "PATH": Path(sys.executable).parent,  # The libraries require this environment's torch.
     }
     variables = {**os.environ, BUILD_VARIABLE: str(libraries), DIRECTORY_VARIABLE: directory}
-    # torch runs some operators, such as a batched outer product, with Triton or CuTe kernels.
+    # Otherwise PyTorch uses Triton or CuTe kernels for some operators, such as batched outer
+    # products.
     variables["TORCH_DISABLE_NATIVE_JIT"] = "1"
     for name, first in search_paths.items():
         variables[name] = os.pathsep.join(filter(None, [str(first), os.environ.get(name)]))
@@ -43,7 +44,8 @@ def main() -> int:
     with tempfile.TemporaryDirectory(prefix="cuda-emulator-") as directory:
         command = [options.command, *options.arguments]
         process = subprocess.Popen(command, env=environment(libraries, directory))
-        # The reports explain a hang, so outlive the command. The terminal sends it Ctrl-C itself.
+        # Stay alive until the command exits, because the reports help explain a hang. There's no
+        # need to forward Ctrl-C, since the terminal sends it to the command directly.
         signal.signal(signal.SIGINT, signal.SIG_IGN)
         signal.signal(signal.SIGTERM, lambda *_: process.terminate())
         exit_code = process.wait()

@@ -1,4 +1,4 @@
-"""Compiles the emulator, once for each version of its source and of torch."""
+"""Compiles the emulator. Builds are cached by source hash and torch version."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _CACHE = Path(__file__).parents[3] / "build" / "cuda_emulator"
 _PACKAGES = Path(sysconfig.get_path("platlib"))
 _COMPILER = os.environ.get("CXX", "c++")
 
-# Each directory of headers, with a file in it and the pip package that provides the file.
+# Each entry is an include directory, a header in it, and the pip package that provides the header.
 _CUDA_12_HEADERS = (
     ("nvidia/cuda_runtime/include", "cuda_runtime_api.h", "torch's CUDA 12 build"),
     ("nvidia/cuda_nvcc/include", "crt/host_defines.h", "nvidia-cuda-nvcc-cu12"),
@@ -43,7 +43,7 @@ class BuildError(Exception):
 
 
 def build() -> Path:
-    """Return the directory of the compiled libraries, and compile them if they do not exist.
+    """Return the directory containing the compiled libraries, building them first if needed.
 
     Raises:
         BuildError: A requirement is missing, or the compiler failed.
@@ -73,7 +73,7 @@ def _check_requirements() -> None:
 
 
 def _compile_libraries(directory: Path) -> None:
-    """Compile the preloaded library, and the operators, which can be loaded only after torch."""
+    """Compile the preloaded library and the operator library, which must be loaded after torch."""
     operators = _SOURCES / "operators.cpp"
     runtime = [str(path) for path in sorted(_SOURCES.glob("*.cpp")) if path != operators]
     torch_libraries = [f"-l{name}" for name in ("c10", "c10_cuda", "torch_cpu", "torch_cuda")]
@@ -84,7 +84,7 @@ def _compile_libraries(directory: Path) -> None:
     directory.mkdir()
     with ThreadPoolExecutor() as pool:
         list(pool.map(_compile, [directory / name for name in arguments], arguments.values()))
-    for name in ("libcuda.so.1", "libnvidia-ml.so.1"):  # torch opens these two by name.
+    for name in ("libcuda.so.1", "libnvidia-ml.so.1"):  # PyTorch loads these two by name.
         (directory / name).symlink_to("libemulator.so")
 
 

@@ -1,4 +1,4 @@
-"""Several nodes on one Linux machine, with a network that can be slow or broken. ::
+"""Emulates multiple nodes on one Linux machine, with a network you can slow down or break. ::
 
     with Cluster(4, delay_ms=50) as cluster:
         job = cluster.ranks(program)  # A function, or arguments for Python.
@@ -6,21 +6,23 @@
         cluster.power_off(2)
         print(job.wait(timeout=30), job.output(1))
 
-Each host has its own network stack, hostname and ``/etc/hosts``, so the library treats its ranks as
-remote. This needs root, iproute2 and nftables. Nothing outside the cluster's own namespaces is
-changed, and they have no route to any other network. Tests belong in ``tests/hosts``, with the
-marker ``hosts``. ``python -m tests.support.hosts --help`` shows how to run a script instead.
+Each node has its own network stack, hostname and ``/etc/hosts``, so the library treats ranks on
+other nodes as remote. This requires root, iproute2 and nftables. Nothing changes outside the
+cluster's own namespaces, and they have no route to any other network. Put tests in ``tests/hosts``
+and give them the ``hosts`` marker. To run a script instead, see
+``python -m tests.support.hosts --help``.
 
-- A function runs in forks of the caller, so a rank starts in milliseconds. The caller must not have
-  started threads, process groups or CUDA. A fork keeps the caller's warning filters, and exits as
-  an interpreter does. It reports through its output, its exit code and ``cluster.directory``.
+- Functions run in forks of the calling process, so a rank starts in milliseconds. The caller must
+  not have started any threads, process groups or CUDA. Each fork inherits the caller's warning
+  filters and exits like a normal interpreter. It can report results through its output, its exit
+  code and files in ``cluster.directory``.
 - A rank can also return values with ``record``, and ``count_resources`` measures what it's using.
 - ``LocalHost`` runs a single-node job without root. ``tests/scale`` uses both for large jobs.
 - All nodes share one clock, kernel and file system, so ``time.monotonic()`` is comparable.
-- Delayed links have an MTU of 64,000, so measure loss without a delay. Their copying dominates
-  messages of many MiB.
-- The CUDA emulator works across the nodes if every rank of the job uses its own device index. Its
-  NCCL does not use this network, but the envelopes and the store do.
+- Delayed links have an MTU of 64,000, so test packet loss without a delay. For messages of many
+  MiB, the time these links spend copying data dominates.
+- The CUDA emulator works across nodes as long as every rank in the job uses a different device
+  index. The emulated NCCL bypasses this network, but envelopes and store traffic go over it.
 """
 
 from .cluster import MASTER_PORT, Cluster, LocalHost

@@ -1,4 +1,4 @@
-"""Run a script on several test hosts. Without a launcher, check that this machine can."""
+"""Run a script on emulated nodes. With no launcher, just check that this machine supports them."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def parse_options() -> argparse.Namespace:
 def launch(cluster: Cluster, options: argparse.Namespace) -> Job:
     arguments = list(options.arguments)
     for index, argument in enumerate(arguments):
-        if argument.endswith(".py"):  # The hosts have another working directory.
+        if argument.endswith(".py"):  # The nodes use a different working directory.
             arguments[index] = Path(argument).resolve()
     if options.launcher == "lightning":
         return cluster.lightning(arguments)
@@ -47,7 +47,7 @@ def main() -> int:
         sys.exit(reason)
     if options.launcher is None:
         return 0
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # Clean up under `timeout`, too.
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # Also clean up under `timeout`.
     with Cluster(
         options.hosts,
         ipv6=options.ipv6,

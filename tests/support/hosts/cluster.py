@@ -1,4 +1,4 @@
-"""The test hosts, their launchers and their faults."""
+"""A cluster of emulated nodes, with methods to launch jobs and inject network faults."""
 
 from __future__ import annotations
 
@@ -33,7 +33,8 @@ Variables = Mapping[str, object]
 
 _ROOT = Path(__file__).parents[3]
 _INPUT_HOOK = "{ type filter hook input priority 0; }"
-# These describe the machine or the job in which the tests run, so the nodes do not inherit them.
+# These variables describe the machine or job that the tests are running in, so the emulated nodes
+# must not inherit them.
 _FOREIGN_VARIABLES = (
     *("RANK", "WORLD_SIZE", "LOCAL_", "NODE_RANK", "GROUP_", "MASTER_", "TORCHELASTIC_", "PET_"),
     *("SLURM_", "OMPI_", "PMI", "MPI_", "KUBERNETES_", "GLOO_SOCKET_", "NCCL_SOCKET_"),
@@ -41,19 +42,21 @@ _FOREIGN_VARIABLES = (
 
 
 class Cluster:
-    """Nodes named host0, host1 and so on, which exist inside a ``with`` block.
+    """A context manager that creates emulated nodes named host0, host1 and so on.
 
-    Leaving the block kills their processes and deletes :attr:`directory`, which holds the output.
+    Exiting the block kills the nodes' processes and deletes :attr:`directory`, which contains their
+    output.
 
     Args:
         size: The number of nodes.
-        interfaces: The number of interfaces per node. Each of eth0, eth1 and so on has its own
-            switch.
+        interfaces: The number of network interfaces per node. Each one (eth0, eth1 and so on) is
+            connected to a separate switch.
         ipv6: Whether the interfaces have only IPv6 addresses.
-        own_address: What a node's own name resolves to on that node, such as ``"127.0.1.1"``. An
-            empty string means that it does not resolve. By default, it is the address of eth0.
-        delay_ms: The one-way delay between two nodes. With ``None``, the links run in the kernel
-            and :meth:`set_delay` is not available.
+        own_address: The address that each node resolves its own hostname to, such as
+            ``"127.0.1.1"``. Pass an empty string to make the lookup fail. Defaults to eth0's
+            address.
+        delay_ms: The one-way delay between any two nodes. If ``None``, the kernel handles the links
+            directly and :meth:`set_delay` isn't available.
     """
 
     directory: Path
@@ -124,7 +127,7 @@ class Cluster:
         env: Variables | None = None,
         options: Sequence[str] | None = None,
     ) -> Job:
-        """Run torchrun on every node. ``options`` replace those of the static rendezvous."""
+        """Run torchrun on every node. ``options`` overrides the static rendezvous options."""
         launcher = [sys.executable, "-m", "torch.distributed.run"]
         sizes = [f"--nnodes={self.size}", f"--nproc-per-node={ranks_per_node}"]
         processes = []
@@ -135,7 +138,7 @@ class Cluster:
         return Job(processes)
 
     def lightning(self, arguments: Program, env: Variables | None = None) -> Job:
-        """Start one process per node, as for ``Trainer(num_nodes=...)`` without a launcher."""
+        """Start one process per node, as you would for ``Trainer(num_nodes=...)`` by hand."""
         processes = []
         for node in range(self.size):
             variables = {**self._master(), "NODE_RANK": node, **(env or {})}
@@ -153,12 +156,12 @@ class Cluster:
         max_files: int | None = None,
         quick_exit: bool = False,
     ) -> Job:
-        """Start every rank directly, like srun. No launcher ends the others when one fails.
+        """Start every rank directly, like srun. If one fails, there's no launcher to kill the rest.
 
         Args:
             program: A function, or the arguments for Python.
             ranks_per_node: The number of ranks on each node.
-            env: Further environment variables.
+            env: Additional environment variables.
             slurm: Whether to set SLURM's variables instead of ``RANK``, ``WORLD_SIZE`` and
                 ``LOCAL_RANK``.
             world_size: The total number of ranks, if the last node isn't full. For example, 33
@@ -205,14 +208,14 @@ class Cluster:
             line.set_delay(milliseconds)
 
     def set_bandwidth(self, megabits: float) -> None:
-        """Limit what each interface sends, in Mbit/s."""
+        """Limit each interface's outgoing bandwidth, in Mbit/s."""
         limit = f"root tbf rate {megabits}mbit burst 128k limit 32m".split()
         for node in self._nodes:
             for interface in range(self.interfaces):
                 node.run("tc", "qdisc", "replace", "dev", f"eth{interface}", *limit)
 
     def set_loss(self, percent: float) -> None:
-        """Drop this share of all packets at random."""
+        """Randomly drop this percentage of all packets."""
         for node in range(self.size):
             self._drop(node, f"numgen random mod 10000 < {round(100 * percent)}")
 
@@ -224,7 +227,7 @@ class Cluster:
             self._drop(second, f"{family} saddr {self.address(first, interface)}")
 
     def disconnect(self, node: int) -> None:
-        """Silently drop all packets from and to a node, which keeps running."""
+        """Silently drop all packets to and from a node, while leaving it running."""
         for other in range(self.size):
             if other != node:
                 self.partition(node, other)
@@ -242,7 +245,7 @@ class Cluster:
     def firewall(
         self, node: int, ports: str, interface: str = "eth*", verdict: str = "drop"
     ) -> None:
-        """Admit new TCP connections only to ``ports``, such as ``"29500, 40000-40100"``."""
+        """Only allow new TCP connections to ``ports``, e.g. ``"29500, 40000-40100"``."""
         is_new = f'iifname "{interface}" tcp flags & (syn|ack) == syn'
         rules = [
             "add table inet firewall",
@@ -252,8 +255,9 @@ class Cluster:
         self._nodes[node].run("nft", "; ".join(rules))
 
     def _drop(self, node: int, match: str) -> None:
-        """Drop packets as they arrive, so that their sender gets no error from its own kernel."""
-        # Like ARP, neighbor discovery must pass, or the sender would get "No route to host".
+        """Drop packets on arrival, so that the sender's kernel doesn't report an error."""
+        # Let IPv6 neighbor discovery through, like ARP. Otherwise the sender would get "No route to
+        # host".
         is_data = 'iifname "eth*" meta l4proto != ipv6-icmp'
         self.run(node, "nft", f"add rule inet faults input {is_data} {match} drop")
 
@@ -273,7 +277,7 @@ class Cluster:
             namespace.create()
         for interface in range(self.interfaces):
             self._switch.ip(f"link add name switch{interface} up type bridge")
-        # Without DNS, a name that is not in /etc/hosts fails at once.
+        # Disable DNS, so that lookups of names missing from /etc/hosts fail immediately.
         (self.directory / "nsswitch.conf").write_text("passwd: files\ngroup: files\nhosts: files\n")
         for node in range(self.size):
             self._write_hosts_file(node)
@@ -304,7 +308,7 @@ class Cluster:
             mtu = 1500
             self._switch.ip(f"link add name {port} type veth peer name new")
         else:
-            mtu = 64000  # The delay line is written in Python, and its cost is per frame.
+            mtu = 64000  # The delay line is written in Python and has a high per-frame cost.
             line = _DelayLine(self._switch, host_end="new", switch_end=port)
             self._cleanup.callback(line.close)
             self._delay_lines.append(line)
@@ -391,7 +395,7 @@ class LocalHost(Cluster):
 
 
 class _DelayLine:
-    """The process of ``delay_line.py`` for one cable."""
+    """A ``delay_line.py`` subprocess that delays the traffic on one link."""
 
     def __init__(self, switch: Namespace, *, host_end: str, switch_end: str) -> None:
         script = Path(__file__).with_name("delay_line.py")

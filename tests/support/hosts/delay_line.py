@@ -1,8 +1,9 @@
-"""A cable with a delay, which copies Ethernet frames between two tap devices that it creates.
+"""Emulates a slow link by creating two tap devices and copying Ethernet frames between them.
 
-Usage: ``python delay_line.py HOST_END SWITCH_END``. Each line on standard input sets the delay in
-milliseconds of the frames that leave the host, and is acknowledged by a line on standard output.
-The process ends when standard input closes. It replaces netem, which not every kernel has.
+Usage: ``python delay_line.py HOST_END SWITCH_END``. Each line on standard input sets the delay, in
+milliseconds, for frames leaving the node, and is acknowledged with a line on standard output. The
+process exits when standard input is closed. We use this instead of netem, which isn't available in
+every kernel.
 """
 
 from __future__ import annotations

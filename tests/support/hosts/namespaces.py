@@ -18,7 +18,7 @@ from contextlib import suppress
 from pathlib import Path
 
 _NAMESPACES = Path("/run/netns")
-_OWNER = re.compile(r"collectives-hosts-(\d+)-")  # Captures the PID of the creator.
+_OWNER = re.compile(r"collectives-hosts-(\d+)-")  # Captures the creator's PID.
 _numbers = itertools.count()
 
 _CLONE_NEWNS = 0x00020000
@@ -47,7 +47,7 @@ def run(*command: object, stdin: str = "") -> str:
 
 
 def tool_environment() -> dict[str, str]:
-    """Return the environment without the CUDA emulator, which the tools would only load."""
+    """Return the environment without the CUDA emulator preloaded, as the tools don't need it."""
     return {name: value for name, value in os.environ.items() if name != "LD_PRELOAD"}
 
 
@@ -87,7 +87,8 @@ class Namespace:
         """Move this process into the namespace, and give it a private hostname and mounts.
 
         Args:
-            files: Maps a path such as ``/etc/hosts`` to the file that this process sees there.
+            files: Maps a path such as ``/etc/hosts`` to the file that this process should see at
+                that path.
         """
         with (_NAMESPACES / self.name).open() as namespace:
             _call_libc("setns", namespace.fileno(), _CLONE_NEWNET)
@@ -101,15 +102,15 @@ class Namespace:
 
 
 def new_prefix() -> str:
-    """Return a unique prefix for namespaces and directories, which names this process."""
+    """Return a unique name prefix for namespaces and directories that includes our PID."""
     return f"collectives-hosts-{os.getpid()}-{next(_numbers)}-"
 
 
 def remove_leftovers() -> None:
-    """Remove the processes, namespaces and directories of runs that were killed."""
+    """Remove any processes, namespaces and directories left behind by runs that were killed."""
     for path in _NAMESPACES.glob("*"):
         if _is_leftover(path):
-            with suppress(RuntimeError):  # A concurrent run may be removing it, too.
+            with suppress(RuntimeError):  # A concurrent run may also be removing it.
                 Namespace(path.name).delete()
     for path in Path(tempfile.gettempdir()).iterdir():
         if _is_leftover(path):
@@ -118,7 +119,7 @@ def remove_leftovers() -> None:
 
 @functools.cache
 def missing_requirement() -> str | None:
-    """Return why this machine cannot run test hosts, or ``None`` if it can."""
+    """Return the reason this machine can't emulate nodes, or ``None`` if it can."""
     needs = "the test hosts need"
     if not Path("/proc/self/ns/net").exists():
         return f"{needs} Linux with network namespaces, but this is {sys.platform}"
@@ -129,7 +130,8 @@ def missing_requirement() -> str | None:
             return f"{needs} {package}, but `{tool}` is not on the PATH"
     if not Path("/dev/net/tun").exists():
         return f"{needs} /dev/net/tun"
-    # Root in a container may lack the capabilities, and a kernel may lack the modules.
+    # Try it for real, since root in a container may be missing capabilities and the kernel may be
+    # missing modules.
     probe = Namespace(f"{new_prefix()}probe")
     try:
         probe.create()

@@ -1,4 +1,4 @@
-"""Forks that behave like new interpreters, and the jobs that consist of them."""
+"""Forked processes that behave like fresh interpreters, and jobs made up of them."""
 
 from __future__ import annotations
 
@@ -29,19 +29,20 @@ _RECORDS_VARIABLE = "TEST_HOSTS_RECORDS"
 
 
 class Process:
-    """A fork that calls a function, with the methods of ``subprocess.Popen`` that a job needs.
+    """Runs a function in a forked process, with a subset of the ``subprocess.Popen`` interface.
 
     Args:
-        main: The function.
-        log: The file that receives the standard output and error.
-        foreign_descriptors: The file descriptors that the fork must not use, such as the pipes of
-            pytest.
+        main: The function to run.
+        log: The file to write standard output and standard error to.
+        foreign_descriptors: Inherited file descriptors that the fork must not use, such as pytest's
+            pipes.
         quick_exit: Whether to exit right after the exit handlers, skipping Python's teardown.
 
     Attributes:
-        teardown_seconds: How long the fork has used a core, or has waited for one, after the exit
-            handlers of the function. Python then unloads all that pytest has imported, which takes
-            seconds if the hosts share a few cores. Time in which the fork is blocked is not in it.
+        teardown_seconds: The time the fork spent running or waiting for a core after the function's
+            exit handlers finished. Python spends this time unloading everything that pytest
+            imported, which can take seconds when the nodes share a few cores. Time spent blocked
+            isn't included.
     """
 
     def __init__(
@@ -56,7 +57,7 @@ class Process:
         self.exit_time: float | None = None
         self.teardown_seconds = 0.0
         self._exit_code: int | None = None
-        self._busy_before_teardown = ctypes.c_double.from_buffer(mmap.mmap(-1, 8))  # It is shared.
+        self._busy_before_teardown = ctypes.c_double.from_buffer(mmap.mmap(-1, 8))  # Shared memory.
         log.touch()
         self._records.touch()
         sys.stdout.flush()
@@ -65,7 +66,7 @@ class Process:
             warnings.simplefilter("ignore")  # Python 3.12 warns about forking with threads.
             self.pid = os.fork()
         if self.pid == 0:
-            atexit.register(self._begin_teardown)  # Those that are registered later run earlier.
+            atexit.register(self._begin_teardown)  # Runs after the handlers that main adds.
             os.environ[_RECORDS_VARIABLE] = str(self._records)
             _run_fork(main, log, foreign_descriptors, quick_exit)
 
@@ -78,7 +79,7 @@ class Process:
         return values
 
     def poll(self) -> int | None:
-        """Return the exit code, which is negative after a signal, or ``None`` while it runs."""
+        """Return the exit code (negative if killed by a signal), or ``None`` if still running."""
         return self._reap(os.WNOHANG)
 
     def wait(self) -> int | None:
@@ -103,7 +104,7 @@ class Process:
 
 
 class Job:
-    """The processes of one launch, in the order of their hosts or ranks."""
+    """The processes started by one launch, in node or rank order."""
 
     def __init__(self, processes: Sequence[Process]) -> None:
         self.processes = list(processes)
@@ -119,7 +120,7 @@ class Job:
         return [process.records() for process in self.processes]
 
     def wait_for(self, text: str, count: int = 1, timeout: float = 240) -> bool:
-        """Return whether ``text`` was printed ``count`` times before the job or the time ended."""
+        """Wait for ``text`` to be printed ``count`` times. Return False on exit or timeout."""
         deadline = time.monotonic() + timeout
         while self._is_running() and time.monotonic() < deadline:
             if self.output().count(text) >= count:
@@ -128,7 +129,7 @@ class Job:
         return self.output().count(text) >= count
 
     def wait(self, timeout: float = 240) -> list[int | None]:
-        """Wait until all processes have exited or the time is up, and return the exit codes."""
+        """Wait for all processes to exit or for the timeout, and return the exit codes."""
         deadline = time.monotonic() + timeout
         while self._is_running() and time.monotonic() < deadline:
             time.sleep(_POLL_SECONDS)
@@ -145,9 +146,10 @@ class Job:
         return [process.poll() for process in self.processes]
 
     def exit_times(self) -> list[float | None]:
-        """Return the ``time.monotonic()`` at which each process was first seen to have exited.
+        """Return the ``time.monotonic()`` value at which we first noticed each process's exit.
 
-        This is exact to about 10 ms for an exit during :meth:`wait` or :meth:`wait_for`.
+        This is accurate to about 10 ms if the process exits during :meth:`wait` or
+        :meth:`wait_for`.
         """
         self.exit_codes()
         return [process.exit_time for process in self.processes]
@@ -182,7 +184,7 @@ def open_descriptors() -> set[int]:
 
 
 def _busy_seconds(pid: int) -> float:
-    """Return how long the main thread of a process has used a core, or has waited for one."""
+    """Return how long a process's main thread has spent running or waiting for a core."""
     running, runnable, _ = Path(f"/proc/{pid}/schedstat").read_text().split()
     return (int(running) + int(runnable)) / 1e9
 
@@ -194,7 +196,7 @@ def _run_fork(
     main: Callable[[], object], log: Path, foreign_descriptors: Collection[int], quick_exit: bool
 ) -> NoReturn:
     try:
-        gc.freeze()  # The exit would otherwise copy the memory of every inherited object.
+        gc.freeze()  # Otherwise, exiting would trigger copy-on-write for every inherited object.
         os.setsid()
         _redirect_descriptors(log, foreign_descriptors)
         _restore_default_hooks()
@@ -203,7 +205,7 @@ def _run_fork(
         if quick_exit:
             _exit_without_teardown(exit_code)
         # Unlike os._exit, this joins threads and runs exit handlers and destructors. Unlike
-        # sys.exit, it does not unwind the stack of the caller.
+        # sys.exit, it doesn't unwind the caller's stack.
         ctypes.pythonapi.Py_Exit(exit_code)
     finally:
         traceback.print_exc()
@@ -220,7 +222,7 @@ def _exit_without_teardown(exit_code: int) -> NoReturn:
 
 
 def _call(main: Callable[[], object]) -> int:
-    """Call ``main`` as the interpreter runs a script, and return the exit code."""
+    """Call ``main`` the way the interpreter would run a script, and return the exit code."""
     try:
         main()
     except SystemExit as stop:
@@ -229,7 +231,7 @@ def _call(main: Callable[[], object]) -> int:
         print(stop.code, file=sys.stderr)
         return 1
     except BaseException as error:  # noqa: BLE001 - It is printed.
-        # These keep the frames of the traceback alive during the exit.
+        # Like the interpreter, keep the traceback's frames alive during shutdown.
         sys.last_type = type(error)
         sys.last_value = error
         sys.last_traceback = error.__traceback__
@@ -240,9 +242,10 @@ def _call(main: Callable[[], object]) -> int:
 
 
 def _redirect_descriptors(log: Path, foreign_descriptors: Collection[int]) -> None:
-    # Closing a descriptor would free its number while an inherited object still refers to it.
+    # Redirect descriptors to the null device instead of closing them. Closing one would free its
+    # number for reuse while an inherited object still refers to it.
     null = os.open(os.devnull, os.O_RDWR)
-    # A descriptor may have been closed since it was listed, so that `null` now has its number.
+    # `null` may have reused the number of a descriptor that was closed after we listed it.
     for descriptor in set(foreign_descriptors) - {null}:
         os.dup2(null, descriptor, inheritable=False)
     os.dup2(null, 0)
@@ -250,15 +253,15 @@ def _redirect_descriptors(log: Path, foreign_descriptors: Collection[int]) -> No
     output = os.open(log, os.O_WRONLY | os.O_APPEND)
     os.dup2(output, 1)
     os.dup2(output, 2)
-    for stream in (sys.stdout, sys.stderr):  # Logging handlers may hold pytest's streams.
-        with suppress(OSError):  # It may not be a file.
+    for stream in (sys.stdout, sys.stderr):  # Logging handlers may still use pytest's streams.
+        with suppress(OSError):  # The stream may not be backed by a file.
             os.dup2(output, stream.fileno())
     sys.stdout = os.fdopen(1, "w", buffering=1, closefd=False)
     sys.stderr = os.fdopen(2, "w", buffering=1, closefd=False)
 
 
 def _restore_default_hooks() -> None:
-    """Print the warnings, logs and errors that pytest would collect, and reset the signals."""
+    """Print the warnings, logs and errors that pytest would capture, and reset signal handlers."""
     warnings.showwarning = _print_warning
     logging.root.handlers.clear()
     sys.unraisablehook = sys.__unraisablehook__
@@ -282,9 +285,10 @@ def _print_warning(
 
 
 def _drop_foreign_exit_handlers() -> None:
-    """Keep the exit from deleting the caller's temporary files.
+    """Stop the fork from deleting the parent's temporary files when it exits.
 
-    The other handlers stay, because a new interpreter would register them in its imports, too.
+    The other exit handlers are kept, because a fresh interpreter would also register them while
+    importing.
     """
     if pytest_paths := sys.modules.get("_pytest.pathlib"):
         atexit.unregister(pytest_paths.cleanup_numbered_dir)

@@ -12,6 +12,7 @@
 ``search``      runs many programs and shrinks the first failure
 ``__main__``    runs the search from the command line
 
-A program within the library's limits must be exact, and must not warn. A program that breaks a
-limit must be exact or loud, except for ``oracle.SILENT``. ``make programs`` generates new ones.
+A program that stays within the library's limits must give exact results with no warnings. A program
+that violates a limit must either be exact or produce an error or warning, except for the cases in
+``oracle.SILENT``. Run ``make programs`` to generate new programs.
 """

@@ -1,4 +1,4 @@
-"""Runs new random programs on simulated ranks. Every third program may break a limit."""
+"""Runs new random programs on simulated ranks. A third of them are allowed to violate a limit."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ def main() -> None:
     options = parser.parse_args()
     thresholds.apply_if_active()
     print(f'To repeat this run: make programs ARGS="{options.count} --seed {options.seed}"')
-    gc.set_threshold(50_000)  # As in conftest.py.
-    outcomes: dict[str, str] = {}  # By program, because Hypothesis draws some programs twice.
+    gc.set_threshold(50_000)  # Same as in conftest.py.
+    outcomes: dict[str, str] = {}  # Keyed by program, since Hypothesis sometimes repeats one.
     progress = tqdm(total=options.count, unit=" programs", mininterval=2)
 
     def check(program: Program) -> None:

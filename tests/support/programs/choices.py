@@ -1,4 +1,4 @@
-"""Random decisions. When a program fails, Hypothesis shrinks each decision to its first option."""
+"""Random choices. If a program fails, Hypothesis shrinks each choice toward its first option."""
 
 from __future__ import annotations
 
@@ -30,7 +30,10 @@ class Choices:
         return self.one_of(range(20)) >= 20 * (1 - probability)
 
     def repeat(self, write: Callable[[], None], *probabilities: float) -> None:
-        """Call ``write`` until a chance fails. Hypothesis can delete each call as a whole."""
+        """Call ``write`` repeatedly, continuing with each of the given probabilities in turn.
+
+        When shrinking, Hypothesis can delete each call as a unit.
+        """
         for probability in probabilities:
             if not self._draw(_unit(probability, write)):
                 break

@@ -1,10 +1,11 @@
-"""Draws programs. The rules that restrict them follow the limits of torch and of the library.
+"""Generates random programs, subject to rules that mirror PyTorch's and the library's limits.
 
-Each program first selects some features, and then uses those often. Two features then meet more
-often than if every statement chose from all of them (Groce et al. 2012, "Swarm testing").
+Each program first picks a subset of features and then uses those heavily. This makes any two
+features more likely to interact than if every statement chose from all of them (Groce et al. 2012,
+"Swarm testing").
 
-A cache shows its faults only if a call resembles an earlier call. Half of the programs therefore
-repeat their calls with one thing changed.
+Caching bugs only show up when a call resembles an earlier one, so half of the programs repeat their
+calls with one thing changed.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ from .program import (
 
 T = TypeVar("T")
 
-_FILLS = (0, 7, -2)  # A pytree also holds integers.
+_FILLS = (0, 7, -2)  # Integers, because a pytree may also contain integer tensors.
 
 
 @st.composite
@@ -50,7 +51,7 @@ def programs(
     limits: Sequence[Limit | None] = (None,),
     uses_ddp: bool = False,
 ) -> Program:
-    """Draw a program that may break one of ``limits``. ``None`` stands for a correct program."""
+    """Generate a program that may violate one of ``limits``. ``None`` means a correct program."""
     choose = Choices(draw)
     breaks = choose.one_of(limits)
     size = choose.one_of([size for size in sizes if size > 1 or not breaks])
@@ -70,7 +71,7 @@ def programs(
 
 
 class _Signature(NamedTuple):
-    """All that a cache in the library could know about a call."""
+    """Everything about a call that one of the library's caches could use as a key."""
 
     api: str
     operation: Operation
@@ -80,7 +81,7 @@ class _Signature(NamedTuple):
 
 
 class _Features:
-    """What a program uses. That includes the features that its broken limit concerns."""
+    """The features that a program uses, including any needed to violate its chosen limit."""
 
     def __init__(self, choose: Choices, size: int, breaks: Limit | None, *, uses_ddp: bool) -> None:
         self.choose = choose
@@ -88,7 +89,8 @@ class _Features:
         self.breaks = breaks
         self.uses_ddp = uses_ddp
         self.names = (f"v{number}" for number in count(1))
-        # The chance of a further statement. In a long program, one error would hide a silent fault.
+        # The probability of adding another statement. Programs that violate a limit are kept short,
+        # since otherwise an error from one statement could mask a silent bug in another.
         self.length = 0.65 if breaks in (None, Limit.WAITS) else choose.one_of([0.1, 0.5])
 
         styles = [["exchange"]] * 4 + [["functional"]] * 2 + [["exchange", "functional"]]
@@ -100,7 +102,8 @@ class _Features:
         self.has_torch_grad = breaks is Limit.TORCH_GRAD or (self.has_grad and choose.chance(0.3))
         self.joins = "exchange" in self.apis and (self.has_grad or not choose.chance(0.2))
 
-        # The possible values of use_reentrant. DDP refuses True with find_unused_parameters.
+        # The possible values of use_reentrant. DDP doesn't support True with
+        # find_unused_parameters.
         kinds = [[False]] if uses_ddp else [[False], [True], [False, True], [bool(breaks)]]
         self.checkpoints = []
         if breaks in (Limit.PENDING, Limit.CONSTANT_INPUTS):
@@ -110,29 +113,30 @@ class _Features:
         elif breaks is Limit.CHECKPOINT or choose.chance(0.1 if self.has_grad else 0.5):
             self.checkpoints = choose.one_of(kinds)
 
-        # No join covers the pass of torch.autograd.grad, or the gradients of functional.
+        # `join` doesn't cover a torch.autograd.grad pass or gradients of `functional` calls.
         self.needs_equal_graphs = (self.has_torch_grad and breaks is not Limit.TORCH_GRAD) or (
             self.has_grad and "functional" in self.apis and breaks is not Limit.UNUSED
         )
         self.ranks_differ = not self.needs_equal_graphs and (bool(breaks) or choose.chance(0.75))
-        # A broken limit of checkpoints is loud if all ranks use the result, so some ranks do not.
+        # Violating a checkpoint limit is always reported if every rank uses the result, so have
+        # some ranks ignore it.
         hides_checkpoint = breaks in (Limit.CHECKPOINT, Limit.CONSTANT_INPUTS) and not self.has_grad
         self.ignores_results = breaks in (Limit.UNUSED, Limit.TORCH_GRAD) or hides_checkpoint
         keeps_none = self.apis == ["exchange"] and True not in self.checkpoints
         is_all_joined = self.joins and not self.has_torch_grad
         self.has_poison = keeps_none and is_all_joined and choose.chance(0.4)
 
-        # Real ranks differ in several ways at once, as the stages of a pipeline do.
+        # In real jobs, ranks often differ in multiple ways at once, e.g. pipeline stages.
         cut = choose.one_of(range(1, max(size, 2)))
         self.early_ranks, self.late_ranks = self.ranks[:cut], self.ranks[cut:]
         has_stages = self.ranks_differ and choose.chance(0.6 if self.ignores_results else 0.25)
         self.without_loss = self.early_ranks if has_stages else ()
 
         self.has_repeats = choose.chance(0.25 if breaks else 0.5)
-        self.signatures: list[_Signature] = []  # Of the calls of all steps.
+        self.signatures: list[_Signature] = []  # Every call so far, across all steps.
         self.has_layouts = choose.chance(0.4)
         self.changes_results = choose.chance(0.4)
-        # Few programs use float32, because its tolerance would hide a small error.
+        # Use float32 in only a few programs, because its looser tolerance could hide small errors.
         further_dtypes = [[], [], [], [torch.complex128], [torch.complex128], [torch.float32]]
         self.dtypes = [torch.float64, *choose.one_of(further_dtypes)]
 
@@ -160,7 +164,7 @@ def _others(options: Sequence[T], current: T) -> list[T]:
 
 
 def _fitted(form: InputForm, api: str, operation: Operation) -> InputForm:
-    """Return the nearest form that the operation takes."""
+    """Return the closest input form that the operation accepts."""
     takes_pytree = operation.takes == "pytree" and api == "exchange"
     if operation.takes == "pair":
         form = form._replace(detached=(*form.detached, ())[:2])
@@ -174,14 +178,15 @@ def _fitted(form: InputForm, api: str, operation: Operation) -> InputForm:
 
 
 class _StepWriter:
-    """Writes the statements of one step.
+    """Generates the statements for one step.
 
     Attributes:
         finite: The variables that a loss may use.
-        poisoned: The variables that only lead to unused results.
-        owed: The variables that the losses of all ranks must use, because no join covers them.
-        in_flight: The calls that no rank has waited for, in the order of their starts.
-        needs_backward: Whether a checkpoint is right only in a backward pass without ``inputs``.
+        poisoned: The variables that may only feed into unused results.
+        owed: The variables that every rank's loss must use, because no ``join`` covers them.
+        in_flight: The calls that no rank has waited for yet, in the order they were started.
+        needs_backward: Whether the step has an activation checkpoint that only works in a backward
+            pass without ``inputs``.
     """
 
     def __init__(self, features: _Features) -> None:
@@ -194,11 +199,11 @@ class _StepWriter:
         self.owed: list[str] = []
         self.grad_inputs = list(LEAVES)
         self.in_flight: list[Call] = []
-        self.enclosing: list[bool] = []  # For each open checkpoint, whether it is reentrant.
+        self.enclosing: list[bool] = []  # The use_reentrant value of each enclosing checkpoint.
         self.needs_backward = False
 
     def write(self, before: Ending | None) -> Step:
-        """Write a step, given the ending of the step that follows."""
+        """Generate a step. ``before`` is the ending of the step that comes after it, if any."""
         features, choose = self.features, self.choose
         self.statements(most=4)
         if features.has_grad:
@@ -216,7 +221,7 @@ class _StepWriter:
             endings.append("no backward")
         ending = choose.one_of(endings)
         joins = features.joins and ending.startswith("backward")
-        # What a step leaves on the token chain becomes a part of the next backward pass.
+        # Anything that a step leaves on the token chain becomes part of the next backward pass.
         may_leave = features.joins and not self.owed and not features.has_torch_grad
         logs_loss = may_leave and ending in ("backward", "no backward") and choose.chance(0.25)
         is_marked = choose.chance(0.4) or (ending == "no backward" and not may_leave)
@@ -243,7 +248,7 @@ class _StepWriter:
         return target
 
     def recent(self, names: Sequence[str]) -> str:
-        """Prefer the latest variable, so that the calls form chains."""
+        """Pick a variable, favoring the most recent one so that calls form chains."""
         return self.choose.one_of(names) if self.choose.chance(0.5) else names[-1]
 
     def operand(self) -> str:
@@ -254,7 +259,7 @@ class _StepWriter:
         is_poisoned = features.has_poison and choose.chance(0.35)
         functions = [*POISONS, *FINITE] if is_poisoned else list(FINITE)
         names = self.finite + self.poisoned if is_poisoned else self.finite
-        # Such a variable requires grad in both interpreters, as the state of a rollout does.
+        # A state variable, like the state in a rollout, requires grad in both interpreters.
         is_state = features.has_grad and not is_poisoned and choose.chance(0.3)
 
         def expression() -> Expression:
@@ -273,7 +278,7 @@ class _StepWriter:
         return [self.choose.one_of(names)] if self.choose.chance(0.3) else []
 
     def output(self) -> str:
-        """Return a variable for a loss."""
+        """Return a variable to compute a loss from."""
         features, choose = self.features, self.choose
         required = [] if features.ignores_results else list(self.owed)
         if features.uses_ddp:  # DDP needs a backward pass on every rank.
@@ -292,7 +297,7 @@ class _StepWriter:
     # ---- calls -----------------------------------------------------------------------------------
 
     def is_joined(self, api: str) -> bool:
-        """Return whether every backward pass reaches a call, even if its result is unused."""
+        """Return whether every backward pass will reach this call, even if its result is unused."""
         features = self.features
         is_chained = api == "exchange" and not any(self.enclosing)
         return is_chained and features.joins and not features.has_torch_grad
@@ -311,14 +316,14 @@ class _StepWriter:
         features, choose = self.features, self.choose
         earlier = [x.operation for x in self.body if isinstance(x, Call) and x.api == api]
         if earlier and choose.chance(0.4 if features.breaks else 0.15):
-            return earlier[-1]  # Equal calls are the easiest to confuse.
+            return earlier[-1]  # Identical calls are the most likely to get mixed up.
         kinds = [kind for kind in features.kinds if api in kind.apis]
         if features.has_async and choose.chance(0.5):
             kinds = [kind for kind in kinds if kind.has_async]
         if features.ranks_differ or features.breaks:
             kinds = [kind for kind in kinds if kind is not SameLoss]
         elif api == "functional" and not features.has_grad and choose.chance(0.4):
-            kinds = [SameLoss]  # Few programs allow these functions.
+            kinds = [SameLoss]  # Few programs can use these, so favor them when possible.
         operation = choose.one_of(kinds).generate(choose, self.grid(api))
         operation.ndim = choose.one_of([2, 2, 2, 2, 2, 1, 1, 4])
         if isinstance(operation, PointToPoint) and api == "exchange":
@@ -326,9 +331,9 @@ class _StepWriter:
         return operation
 
     def allowed(self, api: str, operation: Operation) -> Operation:
-        """Return the operation or, if the program may not call it here, a substitute."""
+        """Return the operation, or a substitute if the program isn't allowed to call it here."""
         features = self.features
-        # In torch, a second derivative does not reach an empty part of a vector that was split.
+        # In PyTorch, second derivatives don't flow through an empty chunk of a split vector.
         if not operation.takes_any_ndim() or (operation.ndim == 1 and features.needs_equal_graphs):
             operation = replace(operation, ndim=2)
         may_only_send = self.is_joined(api) and not features.needs_equal_graphs
@@ -358,7 +363,7 @@ class _StepWriter:
         return _Signature(api, operation, form, no_grad, features.has_async and choose.chance(0.8))
 
     def varied(self, signature: _Signature) -> _Signature:
-        """Return the signature with one thing changed, or with nothing but the values."""
+        """Return the signature with one thing changed, or unchanged so only the values differ."""
         features, choose = self.features, self.choose
         api, operation, form, no_grad, is_async = signature
         changes = ["nothing", "argument", "argument", "requires_grad", "layout", "grad mode"]
@@ -371,7 +376,7 @@ class _StepWriter:
         if len(form.detached) > 1:
             changes += ["requires_grad", "structure"]
         if is_async:
-            changes += ["nothing"] * 2  # Equal calls in flight could share a buffer.
+            changes += ["nothing"] * 2  # Identical in-flight calls might wrongly share a buffer.
         if features.has_async:
             changes.append("async_op")
 
@@ -401,14 +406,14 @@ class _StepWriter:
         """Change which inputs are detached, or on which ranks."""
         features = self.features
         if detached != detached[::-1]:
-            return detached[::-1]  # The number of gradients then stays the same.
+            return detached[::-1]  # Swapping keeps the number of gradients the same.
         if detached[0]:
             return ((), *detached[1:])
         is_partial = features.ranks_differ and self.choose.chance(0.5)
         return (features.some_ranks() if is_partial else features.ranks, *detached[1:])
 
     def calls(self) -> None:
-        """Write a call, and perhaps some repetitions."""
+        """Generate a call, possibly followed by some variations of it."""
         features, choose = self.features, self.choose
 
         def repeat_latest() -> None:
@@ -431,7 +436,8 @@ class _StepWriter:
         inputs = tuple(self.operand() for _ in form.detached)
         targets = tuple(next(features.names) for _ in inputs)
 
-        # Without a join, any one result leads to the call, but only the last block to all hops.
+        # Without `join`, using any one result is enough for backward to reach the call. For a ring
+        # pass, though, only the last block reaches every hop.
         options = ["all", *KEPT]
         if not self.is_joined(api):
             options = (
@@ -448,7 +454,7 @@ class _StepWriter:
         if is_async and not waits_later and not operation.is_collective and choose.chance(0.5):
             async_op = features.some_ranks()
 
-        # A checkpoint needs the result of a wait again.
+        # Activation checkpointing reuses the result of a wait when it recomputes.
         is_needed_again = operation.saves_results() or (is_async and bool(features.checkpoints))
         may_change = operation.has_new_results() and not is_needed_again
         changes = features.changes_results and may_change and choose.chance(0.6)
@@ -463,7 +469,7 @@ class _StepWriter:
             self.assign(call)
 
     def assign(self, call: Call) -> None:
-        """Make the targets of a complete call available."""
+        """Make a completed call's targets available to later statements."""
         if call.api == "functional" and not self.enclosing and self.choose.chance(0.1):
             return  # No rank uses the results.
         mixes_inputs = not call.operation.is_plain_autograd()
@@ -520,7 +526,8 @@ class _StepWriter:
         self.enclosing.pop()
         self.needs_backward |= reentrant or not (is_joined or features.needs_equal_graphs)
 
-        # Without a join, a trained layer at the end makes all ranks recompute the whole block.
+        # Without `join`, end the block with a trainable layer so that every rank recomputes all of
+        # it.
         needs_layer = not is_joined or not communicates
         if features.breaks is (Limit.CONSTANT_INPUTS if reentrant else Limit.UNUSED):
             needs_layer = choose.chance(0.3)
@@ -547,17 +554,18 @@ class _StepWriter:
         if joins_output:
             self.body.append(Join(joined := next(features.names), output))
             output = joined
-            # The exchanges of gradients lead back to the old chain, but not to all of its nodes.
+            # Gradient exchanges link back to the old token chain, but not to all of its nodes.
             if not create_graph or features.has_torch_grad or features.checkpoints:
                 self.owed.append(output)
         inputs = sorted({self.recent(self.grad_inputs), *self.few(self.grad_inputs)})
         target = next(features.names)
         self.body.append(Grad(target, api, output, tuple(inputs), create_graph))
         self.finite.append(target)
-        # A gradient from an Exchange may be None on only some ranks, whose graphs then differ.
+        # A gradient from an Exchange may be None on only some ranks, which makes their graphs
+        # differ.
         if "exchange" in self.apis and not features.breaks:
             self.apis = ["exchange"]
-            if features.has_torch_grad:  # As in a rollout, the next pass ends at a new state.
+            if features.has_torch_grad:  # As in a rollout, the next pass stops at a new state.
                 state = Expression("sin", (target, ALWAYS_TRAINED))
                 self.grad_inputs = [self.compute((state,) * len(features.ranks))]
                 self.finite += self.grad_inputs

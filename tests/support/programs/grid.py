@@ -1,4 +1,4 @@
-"""The neighbors of a rank on a ring or a mesh. The reference must not ask the library for them."""
+"""Computes neighbors on a ring or mesh, so that the reference doesn't depend on the library."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ T = TypeVar("T")
 
 
 class Grid(NamedTuple):
-    """A ring or a mesh, and the axis along which an operation runs."""
+    """A ring or mesh, and the axis that an operation runs along."""
 
     shape: tuple[int, ...]
     periodic: tuple[bool, ...]
@@ -39,12 +39,12 @@ class Grid(NamedTuple):
         return rank // self._stride % self.length
 
     def line(self, by_rank: Sequence[T], rank: int) -> list[T]:
-        """Return the items of the ranks that share the axis with ``rank``."""
+        """Return the items for the ranks in the same line as ``rank`` along this axis."""
         first = rank - self.position(rank) * self._stride
         return [by_rank[first + position * self._stride] for position in range(self.length)]
 
     def source(self, rank: int, offset: int) -> int | None:
-        """Return the rank ``offset`` positions before ``rank``, or ``None`` beyond an open end."""
+        """Return the rank ``offset`` positions before ``rank``, or ``None`` if out of bounds."""
         position = self.position(rank) - offset
         if not self.wraps and position not in range(self.length):
             return None

@@ -1,6 +1,7 @@
-"""The arithmetic that a rank does by itself. Every variable of a program is a matrix of ``SHAPE``.
+"""Rank-local arithmetic. Every variable in a program is a matrix of shape ``SHAPE``.
 
-The functions damp their values, because the rounding of huge gradients would look like a fault.
+These functions keep their values small, because rounding errors in huge gradients would look like
+bugs.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from torch import Tensor, nn
 ROWS, COLUMNS = SHAPE = (4, 3)
 
 PARAMETERS = ("w", "a", "b")
-LEAVES = (*PARAMETERS, "x")  # As the positions of a force field, "x" is a leaf but no parameter.
+LEAVES = (*PARAMETERS, "x")  # "x" is a leaf but not a parameter, like positions in a force field.
 ALWAYS_TRAINED = "w"
 
 FINITE: dict[str, Callable[[Tensor], Tensor]] = {
@@ -26,14 +27,16 @@ FINITE: dict[str, Callable[[Tensor], Tensor]] = {
     "strided": lambda x: x.T.contiguous().T,
     "detach": Tensor.detach,
 }
-# No loss uses these results. If they get a zero gradient instead of None, a leaf gets NaN.
+# No loss uses these results. If they wrongly get a zero gradient instead of None, a leaf's gradient
+# becomes NaN.
 POISONS: dict[str, Callable[[Tensor], Tensor]] = {
     "nan": lambda x: x * torch.nan,
     "infinite_slope": lambda x: (x - x.detach()).sqrt(),
 }
 FUNCTIONS = FINITE | POISONS
 
-# Each layout keeps the values. The last two keep the strides too, and store other numbers.
+# Every layout preserves the values. The last two also preserve the strides, but store different
+# numbers in memory.
 LAYOUTS: dict[str, Callable[[Tensor], Tensor]] = {
     "plain": lambda x: x,
     "transposed": lambda x: x.transpose(0, -1).contiguous().transpose(0, -1),
@@ -44,12 +47,12 @@ LAYOUTS: dict[str, Callable[[Tensor], Tensor]] = {
     "negative bit": lambda x: torch._neg_view(-x),
 }
 
-# Which results a rank keeps, if one input leads to several, as in a ring pass.
+# Which results a rank keeps when one input produces more than one, as in a ring pass.
 KEPT = {"all": slice(None), "last": slice(-1, None), "first": slice(1), "none": slice(0)}
 
 
 class Expression(NamedTuple):
-    """A function of the mean of some variables. Without variables, the value is a constant."""
+    """A function applied to the mean of some variables, or to a constant if there are none."""
 
     function: str
     operands: tuple[str, ...]
@@ -75,7 +78,7 @@ def make_leaf(name: str, seed: int, device: torch.device, *, requires_grad: bool
 
 
 def resized(x: Tensor, shape: tuple[int, ...]) -> Tensor:
-    """Map ``x`` linearly to a shape. The result depends on all of ``x``, even if it is empty."""
+    """Map ``x`` linearly to ``shape``. The result depends on all of ``x``, even if it's empty."""
     if x.shape == shape:
         return x
     matrix = _pattern((math.prod(shape), x.numel()), x.device) / math.sqrt(1 + x.numel())
@@ -83,7 +86,7 @@ def resized(x: Tensor, shape: tuple[int, ...]) -> Tensor:
 
 
 def converted(x: Tensor, dtype: torch.dtype) -> Tensor:
-    """Give a variable the dtype of a call. A complex number differs from its conjugate."""
+    """Convert a variable to a call's dtype. Complex values get a nonzero imaginary part."""
     return x * (0.6 + 0.8j) if dtype.is_complex else x.to(dtype)
 
 
@@ -96,7 +99,7 @@ def change_in_place(y: Tensor) -> Tensor:
 
 
 def merge(results: Iterable[Tensor | None], rank: int, device: torch.device) -> Tensor:
-    """Make a variable of any number of results. The rank prevents near ties in a maximum."""
+    """Combine any number of results into one variable, offset by rank to avoid near-ties in max."""
     total = _pattern(SHAPE, device, phase=-rank)
     for index, y in enumerate(results):
         if y is not None:
@@ -109,7 +112,7 @@ def loss_of(x: Tensor) -> Tensor:
 
 
 def scale_gradients(leaves: Iterable[Tensor]) -> None:
-    """Scale in place, as clipping does. Gradients that share memory would be scaled twice."""
+    """Scale gradients in place, like clipping. Any that share memory would get scaled twice."""
     for leaf in leaves:
         if leaf.grad is not None:
             leaf.grad.mul_(0.5)
@@ -117,7 +120,7 @@ def scale_gradients(leaves: Iterable[Tensor]) -> None:
 
 @torch.no_grad()
 def update(leaves: Iterable[Tensor]) -> None:
-    """Take a step of SGD in place, which invalidates any graph that a later pass still visits."""
+    """Take an in-place SGD step, so that a later pass fails if it revisits an old graph."""
     for leaf in leaves:
         if leaf.grad is not None:
             leaf.sub_(leaf.grad, alpha=0.2)

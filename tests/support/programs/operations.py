@@ -1,6 +1,7 @@
 """Defines the operations that programs call, each with random arguments and a reference.
 
-A row of ``tests.support.operations.OPERATIONS`` needs no class, because :class:`Row` covers it.
+Entries in ``tests.support.operations.OPERATIONS`` don't need a class here, because :class:`Row`
+covers them.
 """
 
 # ruff: noqa: ARG002, ARG003 - All entries have the same signatures.
@@ -37,15 +38,16 @@ class Operation(ABC):
 
     Args:
         grid: The topology and the axis.
-        rows: The number of rows of each rank's inputs.
+        rows: The number of rows in each rank's inputs.
         ndim: Whether the inputs are vectors (1), matrices (2) or batches of images (4).
 
     Attributes:
-        apis: Where the operation exists.
-        takes: One tensor, a pytree of one or two tensors, or two tensors with different roles.
+        apis: The APIs that provide this operation.
+        takes: What the operation accepts: one tensor, a pytree of one or two tensors, or two
+            tensors with different roles.
         has_async: Whether the operation takes ``async_op``.
-        is_collective: Whether a result requires grad exactly if it does in one process.
-        variable: The groups of arguments that stay valid if the other arguments change.
+        is_collective: Whether a result requires grad if and only if it would in a single process.
+        variable: Groups of arguments that can be changed independently of each other.
     """
 
     grid: Grid
@@ -63,7 +65,7 @@ class Operation(ABC):
         return cls(grid, even_rows(choose, grid))
 
     def with_other_argument(self, choose: Choices) -> Self:
-        """Return this operation with another value for one group of its arguments, if possible."""
+        """Return a copy of this operation with one group of arguments changed, if possible."""
         for _ in range(3):
             other = vars(self.generate(choose, self.grid))
             changes = [{name: other[name] for name in group.split()} for group in self.variable]
@@ -73,7 +75,7 @@ class Operation(ABC):
         return self
 
     def along(self, choose: Choices, axis: int) -> Self:
-        """Return this operation along another axis, with the same arguments if they fit."""
+        """Return a copy that runs along another axis, keeping the arguments if they still fit."""
         grid = self.grid.along(axis)
         if grid.length == self.grid.length:
             return replace(self, grid=grid)
@@ -81,15 +83,15 @@ class Operation(ABC):
 
     @abstractmethod
     def call(self, api: Any, rank: int, tree: Any, **options: Any) -> Any:
-        """Call an Exchange or ``functional``. The only possible option is ``async_op``."""
+        """Run the operation on an Exchange or ``functional``. The only option is ``async_op``."""
 
     def unpack(self, returned: Any) -> Sequence[Any]:
-        """Return the results of :meth:`call` as a list of pytrees like the input."""
+        """Convert what :meth:`call` returned to a list of pytrees structured like the input."""
         return [] if returned is None else [returned]
 
     @abstractmethod
     def reference(self, xs: Sequence[Any], rank: int) -> Sequence[Any]:
-        """Compute that list from the tensor, or the pair of tensors, of every rank."""
+        """Compute the list that :meth:`unpack` should return, given every rank's input."""
 
     def topology(self) -> Topology:
         if len(self.grid.shape) == 1:
@@ -106,19 +108,19 @@ class Operation(ABC):
         return True
 
     def has_new_results(self) -> bool:
-        """Return whether the results belong to the caller alone."""
+        """Return whether the results are new tensors that only the caller uses."""
         return self.is_plain_autograd()
 
     def saves_results(self) -> bool:
-        """Return whether the backward pass may need the results, as that of ``amax`` does."""
+        """Return whether the backward pass may need the results, as it does for ``amax``."""
         return False
 
     def needs_join(self, api: str) -> bool:
-        """Return whether a rank may send something that none of its results leads back to."""
+        """Return whether a rank may send something that none of its own results depend on."""
         return False
 
     def is_plain_autograd(self) -> bool:
-        """Return whether constants stay constants, and second derivatives have a reference."""
+        """Return whether ``requires_grad`` and second derivatives work as in plain autograd."""
         return True
 
     def where(self, api: Any) -> dict[str, Any]:
@@ -151,7 +153,7 @@ def received_from(xs: Tensors, source: int | None, rank: int, fill: int = 0) -> 
 
 @dataclass
 class PointToPoint(Operation):
-    """An operation that returns ``fill`` where there is no sender. Only an Exchange takes it."""
+    """An operation that returns ``fill`` if there's no sender. Only Exchange accepts ``fill``."""
 
     fill: int = field(default=0, kw_only=True)
 
@@ -181,7 +183,7 @@ class Shift(PointToPoint):
 
 @dataclass
 class Permute(PointToPoint):
-    """With ``is_along_axis``, the pairs are coordinates."""
+    """A permutation. If ``is_along_axis`` is set, the pairs are coordinates instead of ranks."""
 
     pairs: Pairs
     is_along_axis: bool
@@ -207,7 +209,7 @@ class Permute(PointToPoint):
 
 
 class ExchangeOne(PointToPoint):
-    """The same input goes to both neighbors."""
+    """An exchange that sends the same input to both neighbors."""
 
     @classmethod
     def generate(cls, choose: Choices, grid: Grid) -> Self:
@@ -227,7 +229,7 @@ class ExchangeOne(PointToPoint):
 
 
 class ExchangeTwo(PointToPoint):
-    """The first input goes to the right, and the second input to the left."""
+    """An exchange that sends the first input to the right and the second to the left."""
 
     takes = "pair"
 
@@ -260,15 +262,15 @@ class RingPass(Operation):
         return [xs[source] for source in sources if source is not None]
 
     def needs_join(self, api: str) -> bool:
-        return not self.grid.wraps  # A rank forwards the last block that it sees.
+        return not self.grid.wraps  # A rank forwards even the last block that it receives.
 
     def has_new_results(self) -> bool:
-        return False  # The first block is the input, and the others are sent on.
+        return False  # The first block is the input, and the rest are forwarded.
 
 
 @dataclass
 class Neighborhood(Operation):
-    """A neighborhood collective on the grid or, if there are ``edges``, on a graph."""
+    """A neighborhood collective on the grid, or on a graph if ``edges`` is non-empty."""
 
     kind: str
     edges: Pairs
@@ -321,7 +323,7 @@ class Neighborhood(Operation):
 
 @dataclass
 class HaloExchange(Operation):
-    """Dimension i of the tiles is split along ``axes[i]``."""
+    """A halo exchange on tiles whose dimension i is split along ``axes[i]``."""
 
     axes: Sizes
     width: tuple[int, int]
@@ -343,7 +345,7 @@ class HaloExchange(Operation):
         return cls(grid, rows, axes, width, mode)
 
     def along(self, choose: Choices, axis: int) -> Self:
-        return self.generate(choose, self.grid.along(axis))  # The rows depend on the axis.
+        return self.generate(choose, self.grid.along(axis))  # The row counts depend on the axis.
 
     def call(self, api: Any, rank: int, tree: Any, **options: Any) -> Any:
         method = getattr(api, self.method)
@@ -379,7 +381,7 @@ class HaloReduce(HaloExchange):
         return (self.rows[rank] + halo, COLUMNS + halo * (len(self.axes) - 1))
 
     def reference(self, xs: Tensors, rank: int) -> Tensors:
-        """Take the adjoint of the halo exchange, as autograd computes it."""
+        """Compute the adjoint of the halo exchange using autograd."""
         tiles = [xs[0].new_zeros(rows, COLUMNS) for rows in self.rows]
         tiles[rank].requires_grad_()
         padded = [HaloExchange.reference(self, tiles, r)[0] for r in self.grid.ranks]
@@ -452,7 +454,7 @@ class AllReduce(Operation):
 
     def call(self, api: Any, rank: int, tree: Any, **options: Any) -> Any:
         if self.op == "mean" and isinstance(tree, tuple):
-            tree = tree[::2]  # Integers have no mean.
+            tree = tree[::2]  # Drop the integer tensor, which can't be averaged.
         options |= self.where(api)
         if self.further_axes:
             options["axis"] = (options["axis"], *self.further_axes)
@@ -496,7 +498,7 @@ class ReduceScatter(Operation):
 
 @dataclass
 class AllToAll(Operation):
-    """Each rank splits its rows by its own ``sizes`` or, without any, splits ``dim`` evenly."""
+    """An all-to-all where each rank splits its rows by ``sizes``, or else splits ``dim`` evenly."""
 
     dim: int
     sizes: tuple[Sizes, ...]
@@ -534,7 +536,7 @@ class AllToAll(Operation):
 
 @dataclass
 class Broadcast(Operation):
-    """Without ``has_placeholder``, the other ranks of an Exchange pass ``None`` or a stub."""
+    """A broadcast. Unless ``has_placeholder``, non-root Exchange ranks pass ``None`` or a stub."""
 
     root: int
     has_placeholder: bool
@@ -604,7 +606,7 @@ class GatherOrEmpty(Gather):
 
 @dataclass
 class SameLoss(Operation):
-    """Megatron's functions, whose gradients are not those of the sum of the losses."""
+    """Megatron-style functions, which don't compute the gradient of the sum of the losses."""
 
     function: str
 
@@ -655,7 +657,7 @@ class ScanStates(Operation):
 
 
 class RingAttention(Operation):
-    """The inputs are the queries and the keys. Both variables receive the one result."""
+    """Ring attention on the queries and keys. Both target variables get the same result."""
 
     apis = ("exchange",)
     takes = "pair"
@@ -682,7 +684,7 @@ class RingAttention(Operation):
 
 @dataclass
 class Row(Operation):
-    """A row of the table ``OPERATIONS``, which has fixed arguments and runs on a closed ring."""
+    """An entry in the ``OPERATIONS`` table. It has fixed arguments and runs on a periodic ring."""
 
     name: str
 
@@ -703,13 +705,13 @@ class Row(Operation):
         return [OPERATIONS[self.name].reference(list(xs), rank)]
 
     def needs_join(self, api: str) -> bool:
-        return True  # The table does not say.
+        return True  # The table doesn't record this, so assume the worst.
 
     def takes_complex(self) -> bool:
-        return False  # The table does not say.
+        return False  # The table doesn't record this, so assume the worst.
 
     def saves_results(self) -> bool:
-        return True  # The table does not say.
+        return True  # The table doesn't record this, so assume the worst.
 
     def is_plain_autograd(self) -> bool:
         return self.name != "ring_attention"

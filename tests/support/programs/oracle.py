@@ -1,4 +1,4 @@
-"""Compares what the library computes on its ranks with what plain torch computes in one process."""
+"""Compares the library's results on each rank with plain PyTorch's in a single process."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ from .program import Call, Checkpoint, Grad, Limit, Program, Statement, Trace, W
 from .ranks import run_on_rank
 from .reference import run_single_process
 
-# All that may be wrong in silence. Each text begins an entry of "Wrong results without an error"
-# in docs/troubleshooting.md.
+# The only cases that are allowed to be silently wrong. Each string is the start of an entry under
+# "Wrong results without an error" in docs/troubleshooting.md.
 SKIPPED = "`torch.autograd.grad` lacks the terms of other ranks"
 OTHER_PASS = "A gradient arrives in the wrong backward pass"
 NOT_RECOMPUTED = "A reentrant checkpoint whose inputs are all constants"
@@ -35,12 +35,12 @@ ZEROS = "A gradient is zero instead of `None`"  # See _may_have_zeros.
 SILENT = (SKIPPED, OTHER_PASS, NOT_RECOMPUTED, ZEROS)
 
 _NO_TRAINED_OUTPUT = "none of output has requires_grad=True"  # From a reentrant checkpoint.
-_LAG_SECONDS = 0.005  # A correct library passes with any lag. A longer lag shows more faults.
+_LAG_SECONDS = 0.005  # Correct code passes with any lag, but a longer one exposes more bugs.
 _THRESHOLDS = {"direct": {}, "ring": {"MAX_DIRECT_BYTES": 0}, "doubling": {"MAX_DIRECT_RANKS": 1}}
 
 
 def check_simulated(program: Program) -> str:
-    """Run a program on simulated ranks, and return its outcome, or raise if that is not allowed."""
+    """Run a program on simulated ranks and return its outcome. Raise if it's not an allowed one."""
     expected = run_single_process(program)
     with _settings(program) as caught:
         try:
@@ -55,7 +55,8 @@ def check_simulated(program: Program) -> str:
         assert not caught, caught[0].message
     if difference is None:
         return "exact"
-    # Until the first gradient is taken, no limit can explain a difference.
+    # Violating a limit can't explain any difference that appears before the first gradient is
+    # computed.
     first_pass = takewhile(lambda x: not isinstance(x, Grad), program.steps[0].body)
     assert not list(_wrong_results(program, list(flattened(first_pass)), found, expected))
     assert not any(trace.overwritten for trace in found), difference
@@ -67,7 +68,7 @@ def check_simulated(program: Program) -> str:
 
 
 def _find_excuse(program: Program, messages: Sequence[str]) -> str | None:
-    """Return the entry of ``SILENT`` that allows a wrong result."""
+    """Return the entry in ``SILENT`` that excuses this program's wrong result, if any."""
     if program.breaks is Limit.TORCH_GRAD:
         return SKIPPED
     if program.breaks is Limit.CONSTANT_INPUTS and any("None of the inputs" in x for x in messages):
@@ -78,7 +79,7 @@ def _find_excuse(program: Program, messages: Sequence[str]) -> str | None:
 
 
 def check_on_real_rank(programs: Sequence[Program]) -> None:
-    """Run correct programs on this rank of the default group, or in a process without a group."""
+    """Run correct programs on this rank of the default group, or standalone if there's no group."""
     host_group = dist.new_group(backend="gloo") if dist.is_initialized() else None
     for program in programs:
         try:
@@ -147,7 +148,7 @@ def _is_close(x: Tensor | None, y: Tensor | None, tolerance: float, *, equal_nan
 
 
 def _may_have_zeros(program: Program) -> bool:
-    """Return whether a gradient may be zero where one process has ``None``."""
+    """Return whether a gradient is allowed to be zero where a single process gives ``None``."""
     statements = program.statements
     calls = [x for x in statements if isinstance(x, Call)]
     vectors = [call.operation for call in calls if call.operation.ndim == 1]
@@ -156,13 +157,17 @@ def _may_have_zeros(program: Program) -> bool:
         any(isinstance(x, Checkpoint) and x.reentrant for x in statements)
         or any(isinstance(call.operation, SameLoss) for call in calls)
         or (creates_graph and any(call.api == "functional" for call in calls))
-        # In one process, torch.cat cuts an empty vector off the graph of a second derivative.
+        # In a single process, torch.cat drops empty vectors from the second derivative's graph.
         or (creates_graph and any(operation.is_collective for operation in vectors))
     )
 
 
 def _wrong_flags(program: Program, found: list[Trace], expected: list[Trace]) -> Iterator[str]:
-    """Check that constants stay constants, and that a collective marks what one process marks."""
+    """Check the ``requires_grad`` flags of each call's results.
+
+    If no input requires grad, the results shouldn't either. A collective's results must have the
+    same flags as in a single process.
+    """
     blocks = [x for x in program.statements if isinstance(x, Checkpoint) and x.reentrant]
     without_graph = list(flattened(blocks))
     for call in program.statements:

@@ -1,6 +1,6 @@
-"""The description of a program. Its ``str`` is for reading, and its ``repr`` is valid Python.
+"""Data classes describing a program. ``str`` is human-readable, and ``repr`` is valid Python.
 
-A variable is a name that stands for one matrix on each rank, and is assigned only once.
+Each variable names one matrix per rank and is only assigned once.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ Ranks = tuple[int, ...]
 
 
 class Limit(Enum):
-    """What a program may do although the documentation forbids it."""
+    """Things that the documentation forbids, but that a program may deliberately do."""
 
     UNUSED = "only some ranks use a result that no join covers"
     CHECKPOINT = "only some ranks make a call in a checkpoint"
@@ -52,7 +52,7 @@ def _block(title: str, lines: Iterable[object]) -> str:
 
 @dataclass
 class Compute:
-    """Each rank evaluates its own expression."""
+    """A statement in which each rank evaluates its own expression."""
 
     target: str
     expressions: tuple[Expression, ...]
@@ -62,12 +62,12 @@ class Compute:
 
 
 class InputForm(NamedTuple):
-    """How the variables of a call become its tensors.
+    """How a call's variables are turned into its input tensors.
 
     Args:
         detached: For each input, the ranks that detach it.
         layouts: For each rank, the layout of its inputs (see ``local.LAYOUTS``).
-        is_bulky: Whether a pytree holds so many integers that it does not fit into an envelope.
+        is_bulky: Whether a pytree includes an integer tensor too large to fit in an envelope.
     """
 
     detached: tuple[Ranks, ...]
@@ -89,14 +89,14 @@ class InputForm(NamedTuple):
 
 @dataclass
 class Call:
-    """All ranks call an operation. Each input has a target, which merges its results.
+    """A statement in which all ranks call an operation. Each input's results go into one target.
 
     Args:
-        kept: For each rank, which results enter the targets (see ``local.KEPT``).
-        no_grad: The ranks that are under ``torch.no_grad()``.
+        kept: For each rank, which results are merged into the targets (see ``local.KEPT``).
+        no_grad: The ranks that make the call under ``torch.no_grad()``.
         async_op: The ranks that pass ``async_op=True``.
-        waits_later: Whether only a :class:`Wait` assigns the targets.
-        changes_results: Whether all ranks change the results in place before they use them.
+        waits_later: Whether the targets are only assigned by a later :class:`Wait`.
+        changes_results: Whether all ranks modify the results in place before using them.
     """
 
     targets: Names
@@ -111,7 +111,7 @@ class Call:
     changes_results: bool
 
     def tensors(self, variables: Mapping[str, Tensor], rank: int) -> list[Tensor]:
-        """Return the inputs of a rank with their shape and dtype, but not yet in their layout."""
+        """Return a rank's inputs with the right shape and dtype. The layout is applied later."""
         tensors = []
         for name, detached in zip(self.inputs, self.form.detached, strict=True):
             x = variables[name].detach() if rank in detached else variables[name]
@@ -144,7 +144,7 @@ class Call:
 
 @dataclass
 class Wait:
-    """Each rank waits for some calls, which are named by their first targets."""
+    """A statement in which each rank waits for some calls, identified by their first targets."""
 
     orders: tuple[Names, ...]
 
@@ -154,7 +154,7 @@ class Wait:
 
 @dataclass
 class Checkpoint:
-    """All ranks run the statements, and ``ranks`` do so in an activation checkpoint."""
+    """A block that all ranks run, with ``ranks`` running it under activation checkpointing."""
 
     body: list[Statement]
     reentrant: bool
@@ -176,7 +176,7 @@ class Join:
 
 @dataclass
 class Grad:
-    """The target merges the gradients of the loss of ``output``. The graph is retained."""
+    """Computes the gradients of ``output``'s loss into ``target``, retaining the graph."""
 
     target: str
     api: str
@@ -201,12 +201,12 @@ def flattened(statements: Iterable[Statement]) -> Iterator[Statement]:
 
 
 Ending = Literal["backward", "exchange.grad", "backward after the next step", "no backward"]
-GRAD_INPUTS = ("a", "x")  # Of the ending "exchange.grad". Autograd prunes the way to other leaves.
+GRAD_INPUTS = ("a", "x")  # Inputs for the "exchange.grad" ending. Other leaves are pruned.
 
 
 @dataclass
 class Step:
-    """A forward pass, and what becomes of the loss of ``output``.
+    """A forward pass, plus what to do with the loss computed from ``output``.
 
     Args:
         accumulates: Whether the leaves keep their gradients, so that the next pass adds to them.
@@ -234,15 +234,15 @@ class Step:
 
 @dataclass
 class Program:
-    """Some steps of training.
+    """A sequence of training steps.
 
     Args:
-        frozen: For some leaves, the ranks on which the leaf does not require grad.
-        algorithm: How collectives travel between CPUs.
-        schedule: The seed of the order in which simulated ranks take turns.
-        breaks: The limit that the program is free to break.
-        rereads: Whether the ranks keep all results and gradients, and read them again at the end.
-        slow_rank: The rank that lags behind in asynchronous calls, if the ranks are real.
+        frozen: Maps a leaf to the ranks where it doesn't require grad.
+        algorithm: The algorithm that CPU collectives use.
+        schedule: The seed for the order in which simulated ranks take turns.
+        breaks: The limit that the program is allowed to violate.
+        rereads: Whether the ranks keep all results and gradients and check them again at the end.
+        slow_rank: The rank that lags behind in asynchronous calls. Only applies to real ranks.
     """
 
     size: int
@@ -260,7 +260,7 @@ class Program:
         return [statement for step in self.steps for statement in flattened(step.body)]
 
     def expects_backward(self, step: Step) -> bool:
-        """Return whether even a frozen rank may call ``backward()``, as a pipeline's stage does."""
+        """Return whether even a frozen rank can call ``backward()``, like a pipeline stage."""
         if self.size == 1 or not step.joins or any(isinstance(x, Join) for x in step.body):
             return False
         calls = [x for x in step.body if isinstance(x, Call) and x.api == "exchange"]
@@ -290,7 +290,7 @@ class Program:
 
 
 class Flags(NamedTuple):
-    """Whether an input of a call requires grad, and whether each of its results does."""
+    """The ``requires_grad`` flags of one of a call's inputs and each of its results."""
 
     of_input: bool
     of_results: list[bool]
@@ -298,10 +298,10 @@ class Flags(NamedTuple):
 
 @dataclass
 class Trace:
-    """What an interpreter has observed on one rank. The results and flags are listed by target.
+    """What an interpreter observed on one rank. Results and flags are keyed by target.
 
     Args:
-        overwritten: The results and gradients that had other values when they were read again.
+        overwritten: The results and gradients whose values had changed when they were read again.
     """
 
     results: dict[str, list[Tensor]] = field(default_factory=dict)
@@ -310,7 +310,7 @@ class Trace:
     overwritten: list[str] = field(default_factory=list)
 
     def add_results(self, target: str, x: Tensor, results: Sequence[Tensor]) -> None:
-        if target not in self.results:  # A checkpoint comes here again.
+        if target not in self.results:  # Skip this when an activation checkpoint recomputes.
             self.results[target] = [y.detach().to("cpu", copy=True) for y in results]
             self.flags[target] = Flags(x.requires_grad, [y.requires_grad for y in results])
 

@@ -32,13 +32,13 @@ from .program import (
 )
 
 Variables = dict[str, Tensor]
-Waits = dict[str, Callable[[], Variables]]  # For each call in flight, what gives its targets.
+Waits = dict[str, Callable[[], Variables]]  # For each in-flight call, a function to wait for it.
 
-_BULKY_ROW = 9000  # Four rows of so many integers exceed the 256 KiB of an envelope.
+_BULKY_ROW = 9000  # Four rows of this many integers exceed an envelope's 256 KiB limit.
 
 
 def run_on_rank(adapter: Adapter, program: Program, lag: float = 0) -> Trace:
-    """Run a program, whose slow rank sleeps for ``lag`` seconds before each start and each wait."""
+    """Run a program. The slow rank sleeps for ``lag`` seconds before each start and each wait."""
     return _OneRank(adapter, program, lag).run()
 
 
@@ -54,7 +54,7 @@ class _OneRank(nn.Module):
         self.weights = nn.ParameterList(self.leaves[name] for name in local.PARAMETERS)
         self.trace = Trace()
         self.lag = lag if self.rank == program.slow_rank else 0
-        self.held: list[tuple[str, Tensor, Tensor]] = []  # Each has a name, a tensor and its copy.
+        self.held: list[tuple[str, Tensor, Tensor]] = []  # (name, tensor, copy) triples.
 
     def run(self) -> Trace:
         model: nn.Module = self
@@ -75,7 +75,7 @@ class _OneRank(nn.Module):
                     losses.pop(0).backward()
                 self.update(f"step {index}", accumulates=step.accumulates)
             if step.logs_loss:
-                # torch 2.9 cannot always tell that a graph has been freed.
+                # torch 2.9 can't always detect that a graph has been freed.
                 self.ring.all_reduce(loss.detach() if torch.__version__ < "2.10" else loss).item()
             if step.is_marked:
                 self.ring.mark_step(index)
@@ -95,12 +95,12 @@ class _OneRank(nn.Module):
             local.update(self.leaves.values())
 
     def retain(self, name: str, tensor: Tensor | None) -> None:
-        """Keep a tensor until the end. Other programs let its memory be freed and used again."""
+        """Keep a tensor to recheck at the end. Without ``rereads``, let its memory be reused."""
         if self.program.rereads and tensor is not None:
             self.held.append((name, tensor.detach(), tensor.detach().clone()))
 
     def fall_behind(self, call: Call) -> None:
-        """Let the peers start their next call while the data of this call is still to be read."""
+        """Sleep so that the peers start their next call before we've read this call's data."""
         if self.lag and call.waits_later:
             time.sleep(self.lag)
 
@@ -204,7 +204,7 @@ class _OneRank(nn.Module):
 
 
 def _integers(x: Tensor, *, is_bulky: bool) -> Tensor:
-    """Return a further tensor for a pytree, which can be split wherever ``x`` can."""
+    """Return an extra integer tensor for a pytree that can be split the same way as ``x``."""
     integers = x.isnan().long()
     if not is_bulky:
         return integers

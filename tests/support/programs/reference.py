@@ -1,6 +1,6 @@
-"""Runs a program with plain torch in one process, whose loss is the sum of all ranks' losses.
+"""Runs a program in a single process with plain PyTorch, using the sum of all ranks' losses.
 
-Checkpoints, joins, waits and layouts mean nothing here.
+Activation checkpoints, joins, waits and layouts are ignored here.
 """
 
 from __future__ import annotations
@@ -76,12 +76,12 @@ class _AllRanks:
                 own[target] = local.merge(results[local.KEPT[call.kept[rank]]], rank, CPU)
 
     def loss(self, output: str) -> Tensor:
-        zero = torch.zeros((), requires_grad=True)  # All losses may be constants.
+        zero = torch.zeros((), requires_grad=True)  # It's possible that no loss requires grad.
         return sum([local.loss_of(own[output]) for own in self.variables], zero)
 
     def backward(self, output: str) -> None:
         self.loss(output).backward()
-        # Autograd may give the leaves of several ranks views of one gradient.
+        # Autograd may give different ranks' leaves views of the same gradient, so copy them.
         for own in self.variables:
             for name in local.LEAVES:
                 if (gradient := own[name].grad) is not None:
@@ -90,7 +90,7 @@ class _AllRanks:
     def grad(
         self, output: str, inputs: Sequence[str], where: str, *, create_graph: bool
     ) -> list[list[Tensor | None]]:
-        """Return each rank's gradients of those inputs that require grad on the rank."""
+        """Return each rank's gradients for the inputs that require grad on that rank."""
         keys = [(r, name) for r in self.ranks for name in inputs]
         keys = [(r, name) for r, name in keys if self.variables[r][name].requires_grad]
         by_rank: list[list[Tensor | None]] = [[] for _ in self.ranks]

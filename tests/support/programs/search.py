@@ -1,4 +1,4 @@
-"""Runs many programs. If a program fails, Hypothesis shrinks it, and the error shows the result."""
+"""Runs many programs. If one fails, Hypothesis shrinks it and shows the result in the error."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from .program import Program
 def search(
     programs: st.SearchStrategy[Program], check: Callable[[Program], object], count: int, seed: int
 ) -> None:
-    """Call ``check`` for ``count`` programs, which depend only on the seed."""
+    """Call ``check`` on ``count`` programs, generated deterministically from the seed."""
 
     @hypothesis.seed(seed)
     @hypothesis.settings(
@@ -34,7 +34,7 @@ def search(
 
 
 def sample(programs: st.SearchStrategy[Program], count: int, seed: int) -> list[Program]:
-    """Return programs for real ranks, which cannot go on after an error, and so cannot shrink."""
+    """Return programs for real ranks, which can't continue after an error to do shrinking."""
     generated: list[Program] = []
     search(programs, generated.append, count, seed)
     return generated

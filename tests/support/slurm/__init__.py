@@ -1,20 +1,20 @@
-"""A real SLURM with a login node and two compute nodes, on one Linux machine. ::
+"""Runs a real SLURM cluster, with a login node and two compute nodes, on one Linux machine. ::
 
     with Cluster() as cluster:
         cluster.write("train.py", code)
         output = cluster.submit(batch_script).check()
 
-The distribution's slurmctld, slurmd and munge run in private namespaces. They are unpacked into
-``build/slurm``, and not installed. Each node has its own network stack and hostname. Jobs belong to
-``nobody``, and use this interpreter and this checkout. No process outlives the cluster's owner.
-Tests belong in ``tests/slurm``, with the marker ``slurm``.
+The distribution's slurmctld, slurmd and munge run in private namespaces. They're unpacked into
+``build/slurm`` rather than installed. Each node has its own network stack and hostname. Jobs run as
+``nobody`` and use this interpreter and this checkout. All processes exit when the process that
+created the cluster does. Put tests in ``tests/slurm`` and give them the ``slurm`` marker.
 
-- The GPUs are dummy files, which SLURM only counts. The jobs compute on CPUs.
-- There are no cgroups. ``only_tasks.c`` imitates which processes they would signal. But if torchrun
-  is killed, SLURM loses track of its ranks.
+- The GPUs are dummy files that SLURM only counts. Jobs actually run on CPUs.
+- There are no cgroups. ``only_tasks.c`` makes SLURM signal the same processes that it would with
+  cgroups. However, if torchrun is killed, SLURM loses track of its ranks.
 - There is no accounting, memory limit, CPU binding, network file system or DNS.
-- SLURM checks time limits and ``--signal`` only every 30 s.
-- The jobs cannot write bytecode, so they start slowly under ``PYTHONDONTWRITEBYTECODE``.
+- SLURM only checks time limits and ``--signal`` every 30 s.
+- Jobs can't write bytecode caches, so they start slowly if you use ``PYTHONDONTWRITEBYTECODE``.
 """
 
 from .cluster import Cluster, Job

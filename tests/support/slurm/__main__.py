@@ -1,4 +1,4 @@
-"""Starts a SLURM cluster, and runs a shell command on its login node."""
+"""Starts a SLURM cluster and runs a shell command on its login node."""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
 #!/bin/bash
-# Process 1 of the login node. When its standard input closes, the kernel ends the whole cluster.
-# Usage, only from cluster.py: boot.sh PACKAGES PRELOAD FOLDER_FOR_JOBS...
+# Runs as PID 1 on the login node. It exits when its standard input is closed, which makes the
+# kernel kill every process in the cluster.
+# Usage (only meant to be called by cluster.py): boot.sh PACKAGES PRELOAD FOLDER_FOR_JOBS...
 set -eu
 if [[ $$ != 1 ]]; then
     echo "boot.sh must run in its own namespaces" >&2
@@ -13,13 +14,14 @@ umask 022
 
 mount -t overlay overlay -o "lowerdir=$packages/usr:/usr" /usr
 mount -t tmpfs -o mode=755 tmpfs /run
-mount -t tmpfs tmpfs /sys/fs/cgroup # SLURM must not see the cgroups of the machine.
+mount -t tmpfs tmpfs /sys/fs/cgroup # Hide the real machine's cgroups from SLURM.
 mount --bind hosts /etc/hosts
 mknod /run/gpu0 c 1 3
 mknod /run/gpu1 c 1 3
 
-# A folder may lie in a closed parent, such as /root. In these namespaces only, an empty and open
-# folder covers that parent, so that the jobs see what they need and nothing else of the parent.
+# A folder may be inside a private directory such as /root. Within these namespaces only, we mount
+# an empty, readable directory over that parent, so that jobs can see the folders they need and
+# nothing else in it.
 for index in "${!folders[@]}"; do
     mkdir -p "/run/folders/$index"
     mount --rbind "${folders[index]}" "/run/folders/$index"

@@ -1,4 +1,4 @@
-"""Starts the cluster, submits jobs and follows them."""
+"""Starts the cluster, submits jobs and monitors them."""
 
 from __future__ import annotations
 
@@ -31,14 +31,14 @@ _HOSTS = """\
 
 
 class Cluster:
-    """The nodes login, node01 and node02, which exist inside a ``with`` block.
+    """A context manager that creates the nodes login, node01 and node02.
 
     Args:
-        signals_children: Whether SLURM's signals also reach the children of a task, as they do at a
-            site without cgroups.
+        signals_children: Whether SLURM's signals also reach a task's child processes, as they do on
+            clusters without cgroups.
 
     Attributes:
-        home: The working directory of all commands and jobs. Leaving the block deletes it.
+        home: The working directory for all commands and jobs. It's deleted when the block exits.
     """
 
     def __init__(self, *, signals_children: bool = False) -> None:
@@ -66,7 +66,7 @@ class Cluster:
             self._folder.mkdir()
             cleanup.callback(shutil.rmtree, self._folder)
             self._write_configuration()
-            boot = cleanup.enter_context(self._boot())  # Its exit closes the pipes, and waits.
+            boot = cleanup.enter_context(self._boot())  # On exit, closes the pipes and waits.
             self._pid = boot.pid
             assert boot.stdout is not None
             has_booted = boot.stdout.readline() == b"ready\n"
@@ -86,7 +86,7 @@ class Cluster:
         os.chown(path, _NOBODY, _NOBODY)
 
     def run(self, command: str, *, as_root: bool = False) -> str:
-        """Run a shell command on the login node, and return its output. Raise if it fails."""
+        """Run a shell command on the login node and return its output. Raise if it fails."""
         user = 0 if as_root else _NOBODY
         arguments = ["nsenter", f"--target={self._pid}", *_NAMESPACES]
         arguments += [f"--pid=/proc/{self._pid}/ns/pid_for_children"]
@@ -107,18 +107,18 @@ class Cluster:
         return result.stdout
 
     def submit(self, script: str) -> Job:
-        """Submit a batch script, without any further option."""
+        """Submit a batch script with no extra options."""
         self.write("job.sh", script)
         self.run("sbatch job.sh")
         return self.latest_job()
 
     def latest_job(self) -> Job:
-        """Return the job that was submitted last."""
+        """Return the most recently submitted job."""
         numbers = self.run("squeue --noheader --states=all --format=%i").split()
         return Job(self, max(map(int, numbers)))
 
     def is_idle(self) -> bool:
-        """Return whether no job runs or waits, and both nodes are free."""
+        """Return whether there are no running or pending jobs and both nodes are free."""
         jobs = self.run("squeue --noheader")
         nodes = self.run("sinfo --noheader --format='%D %t'")
         return not jobs and nodes == "2 idle\n"
@@ -130,7 +130,7 @@ class Cluster:
         files = {
             "slurm.conf": (_HERE / "slurm.conf").read_text().format(folder=self._folder),
             "cgroup.conf": "CgroupPlugin=cgroup/v1\n",  # Unlike v2, v1 does nothing when unused.
-            # Without this flag, SLURM would show the jobs the real GPUs of the machine.
+            # Without this flag, SLURM would expose the machine's real GPUs to the jobs.
             "gres.conf": "Name=gpu File=/run/gpu[0-1] Flags=no_gpu_env\n",
             "hosts": _HOSTS,
         }
@@ -156,25 +156,25 @@ class Cluster:
 
 
 class Job:
-    """A batch job, with all its attempts. No other job may run on the cluster at the same time."""
+    """A batch job, including any restarts. It must be the only job running on the cluster."""
 
     def __init__(self, cluster: Cluster, number: int) -> None:
         self._cluster = cluster
         self.number = number
 
     def output(self) -> str:
-        """Return what the job has printed so far, into the logs of sbatch or of submitit."""
+        """Return what the job has written to its sbatch or submitit logs so far."""
         home = self._cluster.home
         logs = [*home.glob(f"slurm-{self.number}.out"), *home.glob(f"*/{self.number}_*_log.*")]
         return "".join(log.read_text(errors="replace") for log in sorted(logs))
 
     def describe(self) -> dict[str, str]:
-        """Return SLURM's fields, such as ``JobState`` and ``Restarts``."""
+        """Return the job's SLURM fields, such as ``JobState`` and ``Restarts``."""
         text = self._cluster.run(f"scontrol show job {self.number}")
         return dict(re.findall(r"(\w+)=(\S*)", text))
 
     def wait_for(self, text: str, count: int) -> None:
-        """Assert that the job prints ``text`` at least ``count`` times, and wait until it has."""
+        """Wait until the job has printed ``text`` at least ``count`` times, or fail the test."""
         _wait_until(lambda: self.output().count(text) >= count or self._cluster.is_idle())
         assert self.output().count(text) >= count, self.output()
 
@@ -187,7 +187,7 @@ class Job:
 
 
 def _check_requirements() -> None:
-    """Raise a ``RuntimeError`` that says why this machine cannot run the cluster, if it cannot."""
+    """If this machine can't run the cluster, raise a ``RuntimeError`` explaining why."""
     needs = "the tests on SLURM need"
     tools = {"apt-get": "Debian's packages", "unshare": "util-linux", "cc": "a C compiler"}
     for tool, requirement in tools.items():
@@ -210,7 +210,7 @@ def _unpack_packages() -> None:
 
 
 def _wait_until(condition: Callable[[], bool], seconds: float = _TIMEOUT) -> bool:
-    """Return whether the condition has become true in time."""
+    """Wait for the condition to become true, and return whether it did before the timeout."""
     deadline = time.monotonic() + seconds
     while not condition():
         if time.monotonic() > deadline:

@@ -1,4 +1,4 @@
-"""The shell scripts of the guide to launching, as they are printed there."""
+"""Extracts the shell scripts from the launching guide, exactly as they appear there."""
 
 from __future__ import annotations
 
@@ -18,8 +18,9 @@ def shell_script(heading: str) -> str:
 
 
 def assert_no_library_warning(output: str) -> None:
-    """Assert that no file of the library has issued a Python warning."""
-    # Lightning omits the category of a warning if the path contains "lightning".
+    """Assert that the output doesn't contain any Python warnings from the library."""
+    # Match on the path, since Lightning omits a warning's category if the path contains
+    # "lightning".
     assert not re.search(r"/(adapters|collectives)/[\w/]+\.py:\d+: ", output), output
 
 

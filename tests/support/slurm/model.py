@@ -1,4 +1,4 @@
-"""The model that the guide's scripts import in the tests of preemption."""
+"""The model that the guide's scripts import in the preemption tests."""
 
 from __future__ import annotations
 
@@ -15,11 +15,12 @@ from tests.support.preemption import Preemptible
 
 
 class Model(Preemptible):
-    """Saves its final weights and the positions of its batches to ``<rank>.pt``.
+    """Saves its final weights and the positions of the batches it trained on to ``<rank>.pt``.
 
-    If the file ``interrupt`` exists, the first attempt of a job waits for a signal inside the sixth
-    ``optimizer.step``. A checkpoint from there would have the update, but would not count it.
-    After the signal, the step also waits as long as the file ``pause`` exists.
+    If a file named ``interrupt`` exists, the job's first attempt waits for a signal inside the
+    sixth ``optimizer.step``. A checkpoint saved at that point would include the update without
+    counting the step. After the signal arrives, the step keeps waiting for as long as a file named
+    ``pause`` exists.
     """
 
     def __init__(self) -> None:
@@ -42,7 +43,7 @@ class Model(Preemptible):
             while Path("pause").exists():
                 time.sleep(0.05)
         elif self.position == (1, 2):
-            # This short run could otherwise finish before SLURM stops the job that it requeues.
+            # Wait for SIGTERM, or this short run could finish before SLURM stops the requeued job.
             while signal.SIGTERM not in self.signals:
                 time.sleep(0.05)
 

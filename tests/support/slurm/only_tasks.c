@@ -1,5 +1,6 @@
-// This library is preloaded into slurmstepd, so that proctrack/linuxproc signals the processes that
-// proctrack/cgroup would: a task gets every signal, but its children are only killed and suspended.
+// This library is preloaded into slurmstepd so that proctrack/linuxproc signals the same processes
+// as proctrack/cgroup would. A task gets every signal, but its children can only be killed,
+// suspended and resumed.
 #include <signal.h>
 #include <stdio.h>
 #include <sys/syscall.h>

@@ -1,6 +1,7 @@
 #!/bin/bash
-# Usage: unpack.sh FOLDER. Fills FOLDER/usr with the distribution's SLURM, and what else is missing.
-# An installation would add services and users, and with srun on the PATH, Lightning warns in other tests.
+# Usage: unpack.sh FOLDER. Unpacks the distribution's SLURM packages and any missing dependencies
+# into FOLDER/usr. We don't install them, because that would add services and users, and having srun
+# on the PATH would make Lightning emit warnings in other tests.
 set -euo pipefail
 shopt -s nullglob
 umask 022
@@ -10,7 +11,7 @@ scratch=$(mktemp -d)
 trap 'rm -rf "$scratch"' EXIT
 cd "$scratch"
 
-# The machine's lists of packages may be missing or stale, so apt gets private lists.
+# The machine's package lists may be missing or stale, so give apt a private copy.
 mkdir -p lists/partial debs
 chmod 755 .
 chown _apt debs
@@ -20,7 +21,7 @@ wanted=(slurmctld slurmd slurm-client munge iproute2)
 missing=$("${apt[@]}" install --simulate --no-install-recommends "${wanted[@]}" | awk '/^Inst/ {print $2}')
 (cd debs && "${apt[@]}" download "${wanted[@]}" $missing)
 
-# As on the machine, the files for /bin, /sbin and /lib belong in /usr.
+# Like on the real system, files for /bin, /sbin and /lib go under /usr.
 for name in bin sbin lib; do
     mkdir -p "usr/$name"
     ln -s "usr/$name" "$name"
@@ -28,7 +29,7 @@ done
 for package in debs/*.deb; do
     dpkg-deb --fsys-tarfile "$package" | tar --extract --keep-directory-symlink
 done
-# The installation scripts would make these links.
+# Create the links that the packages' install scripts would normally create.
 for daemon in usr/sbin/*-wlm; do
     ln -sf "${daemon##*/}" "${daemon%-wlm}"
 done

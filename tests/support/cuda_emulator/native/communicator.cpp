@@ -24,9 +24,9 @@ void put(const std::string& file, const std::string& data) {
   std::rename(draft.c_str(), file.c_str());
 }
 
-// Compares the two ends of a message when they are posted, so that the outcome does not depend on
-// whether their kernels ever run. The first end leaves a symbolic link, which is created atomically
-// and holds its description. The second end removes it. Any link that outlives the job is reported.
+// Compares the two ends of a message as soon as they're posted, so the result doesn't depend on
+// whether their kernels ever run. The first end atomically creates a symlink containing its
+// description, and the second end removes it. Any symlink left when the job ends is reported.
 void match_ends(const std::string& file, const std::string& signature, const std::string& who) {
   std::string link = file + ".unmatched", description = concat(signature, " ", who);
   if (symlink(description.c_str(), link.c_str()) == 0 || errno != EEXIST) return;
@@ -41,7 +41,7 @@ bool overlap(const void* a, size_t a_bytes, const void* b, size_t b_bytes) {
          uintptr_t(b) < uintptr_t(a) + a_bytes;
 }
 
-// A collective is in place if its smaller buffer is this rank's part of the larger one.
+// A collective is in place if its smaller buffer is this rank's slice of the larger one.
 bool is_in_place(const Call& call, int rank) {
   auto input = uintptr_t(call.input), output = uintptr_t(call.output);
   if (call.input_bytes < call.output_bytes) return input == output + rank * call.input_bytes;
@@ -49,7 +49,7 @@ bool is_in_place(const Call& call, int rank) {
   return input == output;
 }
 
-// The calls of a kernel run concurrently, so no output may share memory with another buffer.
+// The calls in a kernel run concurrently, so an output must not overlap any other buffer.
 bool has_aliased_output(const std::vector<Call>& calls, int rank) {
   for (const Call& a : calls) {
     for (const Call& b : calls) {
@@ -113,10 +113,10 @@ void Communicator::launch(cudaStream_t stream, const std::vector<Call>& calls) {
   }).detach();
 }
 
-// NCCL connects on first use, and blocks the host until the other ranks make the matching call.
-// For point-to-point messages, this happens once per peer and direction. For collectives, it
-// happens once per algorithm, which NCCL chooses by the hardware and the size. Here, each kind of
-// collective stands for an algorithm.
+// NCCL connects on first use, blocking the host until the other ranks make the matching call. For
+// point-to-point messages, this happens once per peer and direction. For collectives, it happens
+// once per algorithm, which NCCL picks based on the hardware and message size. We approximate that
+// by treating each kind of collective as a separate algorithm.
 void Communicator::connect(const std::vector<Call>& calls) {
   if (!ledger::connect(*this, calls)) throw OutOfMemory();
   std::vector<std::string> replies;
@@ -135,7 +135,7 @@ void Communicator::connect(const std::vector<Call>& calls) {
   for (const auto& file : replies) take(file);
 }
 
-// In a collective, every rank sends its whole input to every rank.
+// We emulate a collective by having every rank send its entire input to every rank.
 Communicator::Transfer Communicator::post(const Call& call) {
   Transfer transfer{call};
   bool is_collective = call.kind == Call::kCollective;
@@ -152,7 +152,7 @@ Communicator::Transfer Communicator::post(const Call& call) {
   return transfer;
 }
 
-// All sends of a kernel start before any receive blocks, because NCCL runs them concurrently.
+// NCCL runs a kernel's calls concurrently, so start all the sends before blocking on any receive.
 void Communicator::execute(const std::vector<Transfer>& transfers) const {
   for (const auto& [call, outgoing, incoming] : transfers) {
     std::string message = call.signature + "\n";
@@ -166,7 +166,7 @@ void Communicator::execute(const std::vector<Transfer>& transfers) const {
       std::string message = take(file);
       if (message.starts_with(header)) payloads.push_back(message.substr(header.size()));
     }
-    if (payloads.size() < incoming.size()) {  // match_ends has reported the mismatch.
+    if (payloads.size() < incoming.size()) {  // match_ends already reported the mismatch.
       poison(call.output, call.output_bytes);
     } else if (call.output_bytes) {
       std::memcpy(call.output, call.combine(payloads).data(), call.output_bytes);
@@ -177,7 +177,7 @@ void Communicator::execute(const std::vector<Transfer>& transfers) const {
   }
 }
 
-// Returns the file of the next message that this rank sends to `peer` or receives from it.
+// Returns the file path for the next message that this rank sends to or receives from `peer`.
 std::string Communicator::post_message(const std::string& channel, Call::Kind direction, int peer,
                                        const std::string& signature) {
   bool is_send = direction == Call::kSend;
@@ -197,7 +197,7 @@ std::string Communicator::take(const std::string& file) const {
 }
 
 void Communicator::wait_for_file(const std::string& file, bool should_exist) const {
-  // With dozens of ranks, frequent polls would leave no CPU time for the rank that is awaited.
+  // With dozens of ranks, polling too often would starve the rank we're waiting for of CPU time.
   int longest_sleep = std::max(2000, 16 * size * size);
   for (int microseconds = 50; (access(file.c_str(), F_OK) == 0) != should_exist;) {
     if (aborted) throw Aborted();

@@ -1,7 +1,7 @@
-// An NCCL communicator whose messages are files in the job's directory.
+// An NCCL communicator that passes messages as files in the job's directory.
 //
-// The k-th send between two ranks meets their k-th receive, and completes only when the receiver
-// has removed the file. As over NVLink, the death of a peer goes unnoticed.
+// The k-th send between two ranks is matched with the k-th receive, and only completes once the
+// receiver has removed the file. As with NVLink, a rank doesn't notice if its peer dies.
 #pragma once
 
 #include <atomic>
@@ -15,15 +15,15 @@
 
 namespace emulator {
 
-// Thrown from a wait on a communicator that has been aborted.
+// Thrown when waiting on a communicator that has been aborted.
 struct Aborted {};
-// Thrown from a launch whose new connections do not fit into the memory of the device.
+// Thrown when a launch needs new connections that don't fit in device memory.
 struct OutOfMemory {};
 
-// One call of a collective, ncclSend or ncclRecv.
+// A single call to a collective, ncclSend or ncclRecv.
 struct Call {
   enum Kind { kCollective, kSend, kReceive };
-  // Computes the output from the message of each sender, in the order of their ranks.
+  // Computes the output from the senders' messages, which are given in rank order.
   using Combine = std::function<std::string(const std::vector<std::string>&)>;
 
   Kind kind;
@@ -34,8 +34,8 @@ struct Call {
   void* output = nullptr;
   size_t output_bytes = 0;
   Combine combine = nullptr;
-  std::string collective = "";  // The name of a collective, without its arguments.
-  size_t bytes_moved = 0;       // What this rank would send to others with NCCL's ring algorithms.
+  std::string collective = "";  // The collective's name, without its arguments.
+  size_t bytes_moved = 0;       // Bytes this rank would send using NCCL's ring algorithms.
 };
 
 class Communicator {
@@ -43,9 +43,9 @@ class Communicator {
   Communicator(std::string name, int rank, int size, int device)
       : name(std::move(name)), rank(rank), size(size), device(device) {}
 
-  // Blocks the host until all ranks have made the same call, and returns the value of each.
+  // Blocks the host until all ranks have made the same call, and returns every rank's value.
   std::vector<int> all_gather_on_host(const std::string& purpose, int value);
-  // Launches the calls of one ncclGroupEnd as a single kernel.
+  // Launches all the calls from one ncclGroupEnd as a single kernel.
   void launch(cudaStream_t stream, const std::vector<Call>& calls);
   // Blocks the host until all launched kernels are complete.
   void finalize() { synchronize(last_launch_); }
@@ -56,7 +56,7 @@ class Communicator {
   int splits = 0;
 
  private:
-  // A call with the files of its messages.
+  // A call and the files that carry its messages.
   struct Transfer {
     Call call;
     std::vector<std::string> outgoing, incoming;
@@ -71,7 +71,7 @@ class Communicator {
   std::string take(const std::string& file) const;
   void wait_for_file(const std::string& file, bool should_exist) const;
 
-  Clock last_launch_;  // The kernels of a communicator run in order, even on different streams.
+  Clock last_launch_;  // A communicator's kernels run in order, even on different streams.
   std::set<std::string> connected_collectives_;
   std::set<std::pair<Call::Kind, int>> connected_peers_;
   std::map<std::pair<std::string, Call::Kind>, int64_t> sequence_numbers_;

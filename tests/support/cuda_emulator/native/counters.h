@@ -1,4 +1,4 @@
-// Counts the work that the threads of this process give to its devices.
+// Counts the work that this process launches on its devices, across all threads.
 #pragma once
 
 #include <atomic>
@@ -6,9 +6,10 @@
 
 namespace emulator {
 
-// Kernel launches, cuBLAS calls, copies and memsets. An operator without a dry run counts as one.
+// Kernel launches, cuBLAS calls, copies and memsets. An operator that can't be dry-run counts as
+// one launch.
 extern std::atomic<int64_t> kernel_count;
-// NCCL kernels: one for each collective, or for each group of calls on one communicator.
+// NCCL kernels: one per collective, or one per group of calls on the same communicator.
 extern std::atomic<int64_t> nccl_call_count;
 
 }  // namespace emulator

@@ -13,7 +13,7 @@ using namespace emulator;
 
 struct emulator::CapturedEvent {
   unsigned long long capture_id;
-  Clock in_capture;  // For each captured stream, the number of its nodes that precede the event.
+  Clock in_capture;  // For each captured stream, how many of its nodes come before the event.
   Clock in_replay;
 };
 
@@ -22,11 +22,12 @@ namespace {
 struct Graph {
   cudaStream_t origin;  // The stream on which the capture began.
   std::vector<std::pair<cudaStream_t, Node>> nodes;
-  // Each captured stream has its own in a replay, so that races within the graph are reported.
+  // Each captured stream is replayed on a separate stream, so that races within the graph are
+  // detected.
   std::map<cudaStream_t, cudaStream_t> replay_streams;
 };
 
-// The handles of a graph and of its executable copies each own one of these.
+// A graph and each of its executable instances hold one of these, so they share ownership.
 using GraphHandle = std::shared_ptr<Graph>;
 
 struct Capture {
@@ -34,7 +35,7 @@ struct Capture {
   cudaStreamCaptureMode mode;
   std::thread::id thread;
   GraphHandle* graph;
-  std::map<cudaStream_t, Clock> clocks = {};  // The keys are the streams that are being captured.
+  std::map<cudaStream_t, Clock> clocks = {};  // One entry for each stream being captured.
   bool is_invalidated = false;
 };
 
@@ -47,7 +48,7 @@ void append(cudaStream_t stream, Node node) {
   (*capture->graph)->nodes.emplace_back(stream, std::move(node));
 }
 
-// Returns whether the origin has waited for the work of all streams that have joined the capture.
+// Returns whether the origin stream has waited for all work on every stream in the capture.
 bool is_joined() {
   Clock& at_origin = capture->clocks[(*capture->graph)->origin];
   return std::ranges::all_of(capture->clocks, [&](auto& entry) {

@@ -11,7 +11,7 @@ namespace emulator::ledger {
 namespace {
 
 constexpr int64_t kMiB = 1 << 20;
-// The two ends of a channel. The receiver holds the buffers of NCCL's three protocols.
+// Memory used at each end of a channel. The receiver owns the buffers for NCCL's three protocols.
 constexpr int64_t kSenderBytes = 2 * kMiB, kReceiverBytes = 10 * kMiB;
 constexpr int kRingChannels = 24, kChannelsPerPeer = 32;
 
@@ -46,11 +46,12 @@ struct Account {
 struct State {
   std::mutex mutex;
   std::map<int, Device> devices;
-  std::vector<Account> accounts;  // In the order of creation.
+  std::vector<Account> accounts;  // In creation order.
 };
-State& state = *new State;  // torch still calls CUDA while static objects are being destroyed.
+State& state = *new State;  // Never freed, as PyTorch still calls CUDA during static destruction.
 
-// The caller must hold the mutex. Another thread may have aborted the communicator, and closed it.
+// The caller must hold the mutex. Returns null if another thread aborted the communicator, which
+// closes its account.
 Account* find_account(const Communicator& communicator) {
   auto found = std::ranges::find(state.accounts, &communicator, &Account::communicator);
   return found == state.accounts.end() ? nullptr : &*found;
@@ -115,7 +116,7 @@ void count_traffic(const Communicator& communicator, const std::vector<Call>& ca
   for (const Call& call : calls) account->bytes_moved += call.bytes_moved;
 }
 
-// ---- Functions that Python calls ----------------------------------------------------------------
+// ---- Functions called from Python ---------------------------------------------------------------
 
 extern "C" void emulator_leave_free(int64_t bytes) {
   std::lock_guard lock(state.mutex);
@@ -123,7 +124,7 @@ extern "C" void emulator_leave_free(int64_t bytes) {
   device.limit = device.used + bytes;
 }
 
-// Writes the fields of Python's `Communicator`, or returns 0 if there are no more communicators.
+// Fills in the fields of the Python `Communicator`. Returns 0 if there are no more communicators.
 extern "C" int emulator_communicator(int index, int64_t* fields) {
   std::lock_guard lock(state.mutex);
   if (index >= std::ssize(state.accounts)) return 0;

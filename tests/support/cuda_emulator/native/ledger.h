@@ -1,7 +1,7 @@
-// Counts the memory of each device, and the connections and the traffic of each communicator.
+// Tracks each device's memory usage and each communicator's connections and traffic.
 //
-// A connection allocates nothing here. It is only charged what NCCL 2.30 would allocate for it
-// inside one node of eight H100s, whatever the number of ranks.
+// Connections don't really allocate anything here. We just charge them what NCCL 2.30 would
+// allocate on a single node with eight H100s, regardless of the number of ranks.
 #pragma once
 
 #include <cstdint>
@@ -13,18 +13,20 @@ namespace emulator::ledger {
 
 // ---- Memory -------------------------------------------------------------------------------------
 
-// Returns false, and charges nothing, if `emulator_leave_free` has left too little memory.
+// Returns false without charging anything if that would exceed the limit set by
+// `emulator_leave_free`.
 bool charge(int device, int64_t bytes);
 void refund(int device, int64_t bytes);
-// Returns the free memory of a device that has `capacity` bytes unless it has been limited.
+// Returns a device's free memory, assuming a total of `capacity` bytes unless a limit was set.
 int64_t free_bytes(int device, int64_t capacity);
 
 // ---- Communicators ------------------------------------------------------------------------------
 
 void open(const Communicator& communicator);
-// Refunds the connections. A communicator may be closed twice, by an abort and by its destruction.
+// Refunds the connections' memory. This may be called twice, once on abort and once on destroy.
 void close(const Communicator& communicator);
-// Charges the connections that the calls are the first to use, and returns whether they all fit.
+// Charges for any new connections that these calls need, and returns whether they all fit in
+// memory.
 bool connect(const Communicator& communicator, const std::vector<Call>& calls);
 void count_traffic(const Communicator& communicator, const std::vector<Call>& calls);
 

@@ -1,4 +1,4 @@
-// NCCL's API, implemented with the communicator of communicator.h.
+// NCCL's API, implemented on top of communicator.h.
 #include <nccl.h>
 
 #include <algorithm>
@@ -14,7 +14,7 @@
 
 using namespace emulator;
 
-// Communicators are never freed, because the thread of an aborted kernel may still use one.
+// Communicators are never freed, because an aborted kernel's thread may still be using one.
 struct ncclComm : Communicator {
   using Communicator::Communicator;
 };
@@ -28,15 +28,15 @@ using Messages = std::vector<std::string>;
 struct BFloat16 {
   uint16_t bits;
 
-  BFloat16(float value) {  // Rounds to the nearest even number.
+  BFloat16(float value) {  // Rounds to nearest, ties to even.
     auto all = std::bit_cast<uint32_t>(value);
     bits = value != value ? 0x7FC0 : (all + 0x7FFF + (all >> 16 & 1)) >> 16;
   }
   operator float() const { return std::bit_cast<float>(uint32_t(bits) << 16); }
 };
 
-// NCCL compares with fmax, __hmax and their like (device/reduce_kernel.h). Unlike torch.maximum,
-// these return NaN only if both operands are NaN.
+// NCCL compares using fmax, __hmax and similar functions (see device/reduce_kernel.h). Unlike
+// torch.maximum, these only return NaN if both operands are NaN.
 template <class T>
 T apply(ncclRedOp_t op, T a, T b) {
   bool is_nan = a != a;  // std::max and std::min already ignore a NaN in `b`.
@@ -52,8 +52,8 @@ T apply(ncclRedOp_t op, T a, T b) {
   }
 }
 
-// Like NCCL's ring algorithm, this rounds to T after every hop. An average scales floating-point
-// terms before they are summed, and divides the sum of integers.
+// Like NCCL's ring algorithm, this rounds to T after every hop. For an average, floating-point
+// terms are scaled before summing, while integers are summed first and then divided.
 template <class T>
 std::string reduce(const Messages& inputs, ncclRedOp_t op) {
   constexpr bool is_integer = std::is_integral_v<T>;
@@ -106,7 +106,7 @@ DataType data_type(ncclDataType_t type) {
     case ncclFloat64:
       return arithmetic<double>("float64");
     default:
-      return {"float8", 1, nullptr};  // An A100 can move float8 values, but not reduce them.
+      return {"float8", 1, nullptr};  // An A100 can transfer float8 values but not reduce them.
   }
 }
 
@@ -130,7 +130,7 @@ ncclResult_t enqueue(ncclComm_t comm, cudaStream_t stream, Call call) {
   return ncclGroupEnd();
 }
 
-// The fields that all collectives share. Both buffers hold `count` elements until they are changed.
+// Fills in the fields common to all collectives. Both buffers default to `count` elements.
 Call collective(const char* name, const void* input, void* output, size_t count,
                 ncclDataType_t type, const std::string& arguments = "") {
   size_t bytes = count * data_type(type).bytes;
@@ -151,7 +151,7 @@ ncclResult_t enqueue_collective(ncclComm_t comm, cudaStream_t stream, Call call)
   return is_empty ? ncclSuccess : enqueue(comm, stream, std::move(call));
 }
 
-// The output is the part of the reduced inputs that starts at `offset` bytes.
+// Enqueues a reduction whose output is the slice of the result starting at byte `offset`.
 ncclResult_t enqueue_reduction(ncclComm_t comm, cudaStream_t stream, Call call, ncclDataType_t type,
                                ncclRedOp_t op, size_t offset = 0) {
   auto reduce = data_type(type).reduce;
@@ -160,7 +160,7 @@ ncclResult_t enqueue_reduction(ncclComm_t comm, cudaStream_t stream, Call call, 
   return enqueue_collective(comm, stream, std::move(call));
 }
 
-// Returns a number that is the same only for one device of one machine.
+// Returns an ID that's unique to this device across all emulated machines.
 int identify(int device) {
   constexpr int kMaxDevices = 16;
   const char* machine = std::getenv("EMULATOR_MACHINE");
@@ -267,7 +267,7 @@ ncclResult_t ncclCommCuDevice(ncclComm_t comm, int* device) {
   return ncclSuccess;
 }
 
-// torch 2.16 registers the memory of CUDA graphs, which only lets NCCL avoid a copy.
+// torch 2.16 registers CUDA graph memory. That only saves NCCL a copy, so it can be a no-op here.
 ncclResult_t ncclCommRegister(ncclComm_t, void* buffer, size_t, void** handle) {
   *handle = buffer;
   return ncclSuccess;

@@ -1,9 +1,9 @@
 // Replaces the CUDA kernels of ATen operators. Each call runs twice:
 //
-// 1. torch's own CUDA implementation makes a dry run, in which launches have no effect. It checks
-//    the arguments, allocates and lays out the results, and synchronizes the host where it must.
-// 2. The CPU implementation computes the values, in the same memory. During the capture of a graph,
-//    this step is recorded instead, and each replay repeats it.
+// 1. We dry-run PyTorch's own CUDA implementation, with kernel launches disabled. It checks the
+//    arguments, allocates the results with the right layout, and does any required host syncs.
+// 2. The CPU implementation computes the values in the same memory. During graph capture, this
+//    step is recorded instead, and it runs on every replay.
 #include <ATen/CPUGeneratorImpl.h>
 #include <ATen/core/dispatch/Dispatcher.h>
 #include <ATen/cuda/CUDAGeneratorImpl.h>
@@ -43,7 +43,7 @@ std::vector<Tensor> tensors_in(const IValue& value) {
   return tensors;
 }
 
-// Returns a CPU tensor that shares the memory of a CUDA tensor.
+// Returns a CPU tensor that shares memory with a CUDA tensor.
 Tensor cpu_alias(const Tensor& tensor) {
   if (!tensor.is_cuda()) return tensor;
   c10::DataPtr data(const_cast<void*>(tensor.storage().data()), at::kCPU);
@@ -76,7 +76,7 @@ bool is_written(const c10::Argument& argument) {
   return argument.alias_info() && argument.alias_info()->isWrite();
 }
 
-// Batch norm updates its running statistics, although its schema does not say so.
+// Batch norm updates its running statistics, even though its schema doesn't mark them as mutable.
 bool updates_running_statistics(const FunctionSchema& schema, const Stack& arguments) {
   if (schema.name() == "aten::batch_norm_update_stats") return true;
   if (schema.name() == "aten::batch_norm_gather_stats_with_counts") return true;
@@ -89,7 +89,7 @@ bool holds_indices(const IValue& value) {
   return value.isOptionalTensorList() && !value.isTensorList();
 }
 
-// ---- The steps of a call ------------------------------------------------------------------------
+// ---- The stages of a call -----------------------------------------------------------------------
 
 c10::Device device_of(const Stack& arguments) {
   for (const IValue& argument : arguments) {
@@ -100,7 +100,8 @@ c10::Device device_of(const Stack& arguments) {
   return c10::Device(at::kCUDA, emulator::current_device);
 }
 
-// Makes the check that a dry run would make. CUDA accepts scalars and indices on the CPU.
+// Does the device check that a dry run would have done. CUDA allows scalars and indices to be on
+// the CPU.
 void check_same_device(const FunctionSchema& schema, const Stack& arguments, c10::Device device) {
   for (const IValue& argument : arguments) {
     for (const Tensor& tensor : tensors_in(argument)) {
@@ -120,13 +121,13 @@ bool reads_values_on_host(const OperatorHandle& op, const Stack& arguments) {
       if (index.dtype() == at::kBool) return true;
     }
   }
-  // `index` is tagged because it may get a mask.
+  // `index` is only tagged as dynamic because it accepts masks, which we handled above.
   bool has_dynamic_shape = op.hasTag(at::Tag::dynamic_output_shape);
   return op.hasTag(at::Tag::data_dependent_output) ||
          (has_dynamic_shape && op.schema().name() != "aten::index");
 }
 
-// The position of a CUDA generator after the dry run of a random operator.
+// The state of a CUDA generator after dry-running a random operator.
 using RandomState = std::optional<at::PhiloxCudaState>;
 
 RandomState random_state(const OperatorHandle& op, const Stack& arguments) {
@@ -141,14 +142,15 @@ RandomState random_state(const OperatorHandle& op, const Stack& arguments) {
   return at::check_generator<at::CUDAGeneratorImpl>(generator)->philox_cuda_state(0);
 }
 
-// A captured kernel reads the state from device memory, which torch fills before each replay.
+// A captured kernel reads the state from device memory, which PyTorch fills in before each replay.
 uint64_t seed_of(const at::PhiloxCudaState& state) {
   if (!state.captured_) return state.seed_.val * 1000003 + state.offset_.val;
   return uint64_t(*state.seed_.ptr) * 1000003 + *state.offset_.ptr + state.offset_intragraph_;
 }
 
-// Runs the CPU kernel, or the reference implementation in the "emulator" namespace if there is one.
-// Random values depend on the state of the CUDA generator, and leave that of the CPU unchanged.
+// Runs the reference implementation from the "emulator" namespace if there is one, or else the CPU
+// kernel. Random values are derived from the CUDA generator's state, and the CPU generator is left
+// unchanged.
 Stack compute_on_cpu(const OperatorHandle& op, Stack stack, const RandomState& random) {
   at::Generator cpu_generator = at::detail::getDefaultCPUGenerator();
   Tensor cpu_state;
@@ -185,12 +187,12 @@ Stack cpu_arguments(const Stack& arguments, const std::function<Tensor(const Ten
   return converted;
 }
 
-// Returns the values of an operator as CPU tensors, and writes to its mutable arguments.
+// Computes an operator's results as CPU tensors, and updates its mutable arguments.
 Stack compute(const OperatorHandle& op, const Stack& arguments) {
   Stack aliases = cpu_arguments(arguments, cpu_alias);
   Stack values = compute_on_cpu(op, aliases, random_state(op, arguments));
 
-  // Without a dry run, only the alias of an `out=` argument has been resized.
+  // Without a dry run, an `out=` argument's CPU alias gets resized but the argument itself doesn't.
   for (size_t i = 0; i < arguments.size(); i++) {
     if (!is_written(op.schema().arguments()[i]) || !arguments[i].isTensor()) continue;
     const Tensor &out = arguments[i].toTensor(), &alias = aliases[i].toTensor();
@@ -211,7 +213,8 @@ IValue returned_argument(const FunctionSchema& schema, const c10::Argument& resu
   TORCH_CHECK(false, "emulator: ", schema.name(), " returns a view, which needs no emulation");
 }
 
-// Fills the result of a dry run. Outputs that only one of the implementations uses are empty.
+// Copies values into a result allocated by the dry run. Outputs that only one of the two
+// implementations uses are empty, so we skip them.
 void copy_values(const IValue& result, const IValue& value) {
   std::vector<Tensor> destinations = tensors_in(result), sources = tensors_in(value);
   for (size_t i = 0; i < std::min(destinations.size(), sources.size()); i++) {
@@ -221,7 +224,7 @@ void copy_values(const IValue& result, const IValue& value) {
   }
 }
 
-// Copies a result to the current device, when no dry run has allocated it.
+// Copies a result to the current device. Used when there was no dry run to allocate it.
 Tensor upload(const FunctionSchema& schema, const Tensor& value) {
   auto stream = c10::cuda::getCurrentCUDAStream();
   Tensor result = at::empty_like(value, value.options().device(stream.device()));
@@ -234,7 +237,8 @@ Tensor upload(const FunctionSchema& schema, const Tensor& value) {
 
 // ---- Capture ------------------------------------------------------------------------------------
 
-// Allocates the results of an operator that has no dry run. The CPU kernel tells their shapes.
+// Allocates the results of an operator that can't be dry-run, using the CPU kernel to find their
+// shapes.
 Stack allocate_results(const OperatorHandle& op, const Stack& arguments, c10::Device device) {
   auto zeros = [](const Tensor& tensor) { return cpu_alias(tensor).clone().zero_(); };
   auto allocate = [&](const Tensor& value) {
@@ -249,8 +253,8 @@ Stack allocate_results(const OperatorHandle& op, const Stack& arguments, c10::De
   return results;
 }
 
-// Returns the node that repeats an operator. Like a real kernel, it keeps no device memory alive,
-// and has the values that the CPU tensors among its arguments have now.
+// Returns a graph node that replays an operator. Like a real kernel, it doesn't keep device memory
+// alive, and any CPU tensor arguments are frozen at their current values.
 emulator::Node make_node(const OperatorHandle& op, const Stack& arguments, const Stack& results,
                          std::vector<Access> accesses) {
   auto freeze = [](const Tensor& x) { return x.is_cuda() ? cpu_alias(x) : x.clone(); };
@@ -302,7 +306,7 @@ class EmulatedKernel : public c10::OperatorKernel {
     c10::cuda::CUDAGuard guard(device);
     auto stream = c10::cuda::getCurrentCUDAStream();
     if (emulator::is_capturing(stream)) {
-      if (synchronizes) stream.synchronize();  // This raises the error of CUDA.
+      if (synchronizes) stream.synchronize();  // Raises the same error as real CUDA.
       if (!results) results = allocate_results(op, arguments, device);
       auto node = make_node(op, arguments, *results, accesses(schema, arguments, results));
       emulator::record_node(stream, std::move(node));
@@ -327,7 +331,7 @@ class EmulatedKernel : public c10::OperatorKernel {
   }
 
  private:
-  // Copies between the host and a device launch no kernel, and reach the emulated runtime instead.
+  // Host-device copies don't launch a kernel. They go straight to the emulated runtime.
   static bool is_transfer(const FunctionSchema& schema, const Stack& arguments) {
     return schema.name() == "aten::copy_" &&
            !(arguments[0].toTensor().is_cuda() && arguments[1].toTensor().is_cuda());
@@ -365,7 +369,7 @@ struct IgnoreWarnings : c10::WarningHandler {
 
 }  // namespace
 
-// ---- Functions that Python calls ----------------------------------------------------------------
+// ---- Functions called from Python ---------------------------------------------------------------
 
 extern "C" void emulate_operator(const char* name, const char* overload, bool can_dry_run) {
   static auto& library =

@@ -14,7 +14,7 @@ std::string shared_path(const std::string& name) {
 }
 
 void report(const std::string& text) {
-  // A single write keeps the lines of different processes apart.
+  // Use a single write so that lines from different processes don't interleave.
   std::ofstream(shared_path("reports"), std::ios::app) << text + "\n";
 }
 

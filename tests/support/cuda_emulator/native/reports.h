@@ -1,4 +1,4 @@
-// The directory that the processes of a job share, and the reports that they write to it.
+// The directory shared by a job's processes, and the reports they write to it.
 #pragma once
 
 #include <sstream>
@@ -13,12 +13,12 @@ std::string concat(const Parts&... parts) {
   return text.str();
 }
 
-// Returns the path of a file in EMULATOR_DIR. The variable is read on every call, because forked
-// ranks set it after the library has been loaded.
+// Returns the path of a file in EMULATOR_DIR. We read the variable on every call, because forked
+// ranks set it after the library is loaded.
 std::string shared_path(const std::string& name);
 
-// Records a mistake of the program, which fails the job once it has ended. The program keeps
-// running, as it would on a GPU, so it cannot catch the report.
+// Records a bug in the program, which makes the job fail once it finishes. As on a real GPU, the
+// program keeps running, so there's no exception that it could catch and ignore.
 void report(const std::string& text);
 
 }  // namespace emulator

@@ -1,6 +1,6 @@
-// The parts of the CUDA runtime, the driver and NVML that torch calls. Device memory is host
-// memory. Any other function of the runtime reaches the real library, which finds no driver and
-// fails.
+// The parts of the CUDA runtime, the driver and NVML that PyTorch calls. Device memory is really
+// just host memory. Any runtime function not defined here goes to the real library, which fails
+// because there's no driver.
 #include <cuda.h>
 #include <cuda_runtime_api.h>
 #include <dlfcn.h>
@@ -23,7 +23,7 @@
 using namespace emulator;
 
 struct CUevent_st {
-  // What precedes the event: operations that have been launched, or else the nodes of a capture.
+  // The work that comes before the event: either launched operations or captured graph nodes.
   struct Point {
     Clock clock;
     std::shared_ptr<CapturedEvent> captured;
@@ -45,7 +45,7 @@ struct CUevent_st {
 
 namespace {
 
-// The emulated machine has five A100s, which is enough for every world size that is tested.
+// The emulated machine has five A100s, which is enough for the world sizes that most tests use.
 constexpr int kDeviceCount = 5;
 constexpr int kMajor = 8, kMinor = 0;
 constexpr size_t kMemoryBytes = size_t(40) << 30;
@@ -55,8 +55,8 @@ constexpr int kThreadsPerBlock = 1024, kThreadsPerMultiprocessor = 2048;
 constexpr int kMaxGridSizeYZ = 65535;
 constexpr int kSharedMemory = 48 << 10, kSharedMemoryOptIn = 163 << 10;
 
-constexpr int kPinned = -1;          // The device of pinned host memory.
-constexpr uintptr_t kAnyHandle = 1;  // A handle that torch only compares with null.
+constexpr int kPinned = -1;          // The device number used for pinned host memory.
+constexpr uintptr_t kAnyHandle = 1;  // For handles that PyTorch only checks for null.
 
 struct Block {
   size_t bytes;
@@ -77,15 +77,15 @@ cudaError_t give(T* result, Value value) {
   return cudaSuccess;
 }
 
-// Of the values of CUDA_VISIBLE_DEVICES, only those that hide all devices are emulated.
+// We only emulate CUDA_VISIBLE_DEVICES values that hide all devices.
 bool are_devices_hidden() {
   const char* visible = std::getenv("CUDA_VISIBLE_DEVICES");
   return visible && (visible[0] == '\0' || visible[0] == '-');
 }
 
-// CUDA cannot be used in a fork of a process that has initialized the driver.
+// CUDA can't be used in a forked child if the parent already initialized the driver.
 cudaError_t initialize() {
-  static const bool has_no_device = are_devices_hidden();  // The driver reads the variable once.
+  static const bool has_no_device = are_devices_hidden();  // The real driver also only checks once.
   if (has_no_device) return fail(cudaErrorNoDevice);
   if (!initializing_process) initializing_process = getpid();
   return initializing_process == getpid() ? cudaSuccess : fail(cudaErrorInitializationError);
@@ -110,7 +110,7 @@ cudaError_t allocate(void** data, size_t bytes, int device) {
   return create_context();
 }
 
-// Returns the device of an address, `kPinned`, or nothing for pageable memory.
+// Returns the device that an address belongs to, `kPinned`, or nullopt for pageable memory.
 std::optional<int> device_of(const void* pointer) {
   auto address = static_cast<const char*>(pointer);
   std::lock_guard lock(blocks_mutex);
@@ -120,7 +120,7 @@ std::optional<int> device_of(const void* pointer) {
   return address < start + block.bytes ? std::optional(block.device) : std::nullopt;
 }
 
-// Only the kernels of ATen operators can be emulated, because they have a CPU implementation.
+// We can only emulate kernels launched by ATen operators, since those have a CPU implementation.
 cudaError_t skip_launch() {
   kernel_count++;
   if (dry_run) return cudaSuccess;
@@ -135,7 +135,8 @@ cudaError_t skip_launch(dim3 grid, dim3 block) {
   return valid_block && valid_grid ? skip_launch() : fail(cudaErrorInvalidConfiguration);
 }
 
-// CUDA would read or write pageable memory in each replay, when torch may long have freed it.
+// Rejects pageable memory, because CUDA would access it on every replay, possibly long after
+// PyTorch has freed it.
 cudaError_t record_copy(void* destination, const void* source, size_t bytes, cudaMemcpyKind kind,
                         cudaStream_t stream) {
   if (!device_of(destination) || !device_of(source)) {
@@ -262,7 +263,7 @@ cudaError_t cudaMemcpyAsync(void* destination, const void* source, size_t bytes,
   kernel_count++;
   bool to_host = kind == cudaMemcpyDeviceToHost, from_host = kind == cudaMemcpyHostToDevice;
   if (dry_run) {
-    if (to_host) std::memset(destination, 0, bytes);  // The source has not been computed.
+    if (to_host) std::memset(destination, 0, bytes);  // The source hasn't been computed yet.
     return cudaSuccess;
   }
   if (is_capturing(stream)) return record_copy(destination, source, bytes, kind, stream);
@@ -383,7 +384,7 @@ cudaError_t cudaEventSynchronize(cudaEvent_t event) {
   return cudaSuccess;
 }
 
-// Time is not emulated. The result is positive because callers divide by it.
+// Time isn't emulated. Return a positive value, because callers divide by it.
 cudaError_t cudaEventElapsedTime(float* milliseconds, cudaEvent_t, cudaEvent_t) {
   return give(milliseconds, 1);
 }
@@ -398,7 +399,7 @@ cudaError_t cudaLaunchKernelExC(const cudaLaunchConfig_t* config, const void*, v
   return skip_launch(config->gridDim, config->blockDim);
 }
 
-// nvcc translates `kernel<<<grid, block>>>()` into calls of these three functions.
+// nvcc translates `kernel<<<grid, block>>>()` into calls to these three functions.
 unsigned __cudaPushCallConfiguration(dim3 grid, dim3 block, size_t, cudaStream_t) {
   next_grid = grid;
   next_block = block;
@@ -433,7 +434,8 @@ cudaError_t cudaOccupancyMaxActiveBlocksPerMultiprocessorWithFlags(int* count, c
 cudaError_t cudaGetDriverEntryPointByVersion(const char* name, void** function, unsigned,
                                              unsigned long long,
                                              cudaDriverEntryPointQueryResult* status) {
-  // torch looks up all driver functions at once, and fails if one that it never calls is missing.
+  // PyTorch looks up all driver functions up front and fails if any is missing, even one that it
+  // never calls.
   CUresult (*unsupported)() = [] { return CUDA_ERROR_NOT_SUPPORTED; };
   void* found = dlsym(RTLD_DEFAULT, name);
   *function = found ? found : reinterpret_cast<void*>(unsupported);
@@ -452,7 +454,7 @@ CUresult cuInit(unsigned) { return CUresult(initialize()); }
 CUresult cuDriverGetVersion(int* version) { return CUresult(give(version, CUDA_VERSION)); }
 CUresult cuCtxGetCurrent(CUcontext* context) { return CUresult(give(context, kAnyHandle)); }
 
-// NVRTC, which compiles kernels such as the complex `neg`, asks for the driver's cache here.
+// NVRTC, which compiles kernels such as complex `neg`, calls this to get the driver's cache.
 CUresult cuGetExportTable(const void**, const CUuuid*) { return CUDA_ERROR_NOT_SUPPORTED; }
 
 CUresult cuModuleLoadData(CUmodule* module, const void*) {

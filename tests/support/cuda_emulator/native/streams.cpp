@@ -19,12 +19,12 @@ namespace {
 using Lock = std::unique_lock<std::mutex>;
 using Time = std::chrono::steady_clock;
 
-// Smaller handles stand for the default stream, whose ID is the index of its device.
+// Handles below this value mean the default stream, whose ID is its device index.
 constexpr StreamId kFirstCreatedStream = 128;
-// How long a trusted query pretends that a completed operation is still running.
+// When queries are trusted, an operation appears to keep running for this long after its launch.
 constexpr auto kQueryLag = std::chrono::seconds(1);
 
-// The smallest interval of addresses that contains an access.
+// The smallest address range that covers an access.
 struct Range {
   uintptr_t begin, end;
 
@@ -46,9 +46,9 @@ struct Stream {
   Clock clock;
   // The accesses that a later operation may race with, oldest first.
   std::deque<PastAccess> history;
-  // The launch times of the operations that the host has not waited for, by tick.
+  // Launch times of the operations that the host hasn't waited for yet, by tick.
   std::map<int64_t, Time::time_point> launch_times;
-  // The memory of the background operations that are not complete, by tick.
+  // The memory used by background operations that are still running, by tick.
   std::map<int64_t, std::vector<Range>> running;
 };
 
@@ -66,13 +66,13 @@ struct State {
   std::condition_variable completed;
   std::map<StreamId, Stream> streams;
   StreamId next_stream = kFirstCreatedStream;
-  Clock synchronized;  // What the host has waited for. All later operations come after it.
-  Clock queried;       // What the host has seen complete, which depends on timing.
+  Clock synchronized;  // What the host has waited for. Later operations are ordered after this.
+  Clock queried;       // What queries have reported as complete. This depends on timing.
   bool trusts_queries = false;
   int64_t host_syncs = 0;
   std::vector<PinnedCopy> pinned_copies;
 };
-State& state = *new State;  // torch still calls CUDA while static objects are being destroyed.
+State& state = *new State;  // Never freed, as PyTorch still calls CUDA during static destruction.
 
 StreamId id_of(cudaStream_t stream) {
   return StreamId(stream) < kFirstCreatedStream ? current_device : StreamId(stream);
@@ -117,7 +117,8 @@ std::vector<uintptr_t> pieces(const Access& access) {
   return starts;
 }
 
-// Compares single pieces, because two columns of a matrix have intersecting ranges but do not race.
+// Compares the individual pieces, because overlapping ranges don't imply a race (e.g. two columns
+// of a matrix).
 bool share_memory(const Access& a, const Access& b) {
   auto starts_of_b = pieces(b);
   return std::ranges::any_of(pieces(a), [&](uintptr_t start) {
@@ -162,7 +163,7 @@ Operation append(StreamId id, const std::string& name, const std::vector<Access>
   return operation;
 }
 
-// ---- What the host knows ------------------------------------------------------------------------
+// ---- Completion as seen by the host -------------------------------------------------------------
 
 template <class Predicate>
 void finish_copies(const Clock& clock, Predicate is_needed) {
@@ -229,7 +230,7 @@ Operation launch_in_background(cudaStream_t handle, const std::string& name,
   previous = stream.clock;
   auto& ranges = stream.running[operation.tick];
   for (const Access& access : accesses) ranges.emplace_back(access);
-  // The stream's clock is left alone, so that this accidental order does not hide a race.
+  // Don't update the stream's clock. This ordering is incidental and must not hide a race.
   if (exclusive) merge(operation.dependencies, earlier);
   return operation;
 }
@@ -268,7 +269,8 @@ void on_allocation(void* data, size_t bytes) {
   Range block(data, bytes);
   bool is_in_use = false;
   for (auto& [id, stream] : state.streams) {
-    // After `record_stream`, the allocator reuses a block once it has seen an event complete.
+    // After `record_stream`, the allocator reuses a block once a query shows that its event is
+    // complete.
     int64_t seen = tick_of(state.queried, id);
     auto unseen = std::ranges::upper_bound(stream.history, seen, {}, &PastAccess::tick);
     auto in_block = [&](const PastAccess& past) { return past.range.intersects(block); };
@@ -278,7 +280,8 @@ void on_allocation(void* data, size_t bytes) {
       is_in_use |= std::ranges::any_of(ranges, [&](Range r) { return r.intersects(block); });
     }
   }
-  // A block may be reused while NCCL still reads it, if its next kernel is ordered after NCCL.
+  // It's legal to reuse a block that NCCL is still reading, as long as the next kernel to use it is
+  // ordered after NCCL. Don't poison it in that case.
   if (!is_in_use) poison(data, bytes);
 }
 
@@ -286,7 +289,7 @@ void on_allocation(void* data, size_t bytes) {
 
 cudaStream_t create_stream() {
   Lock lock(state.mutex);
-  state.next_stream += 2;  // torch tells its own stream IDs from handles by the lowest bit.
+  state.next_stream += 2;  // PyTorch uses the lowest bit to tell its stream IDs from handles.
   return cudaStream_t(state.next_stream);
 }
 
@@ -317,9 +320,10 @@ void synchronize(const Clock& clock) {
   release_to_host(clock);
 }
 
-// In CUDA, a successful query orders all later work. NCCL's watchdog queries all the time, so that
-// rule would make races come and go with the timing. By default, a query therefore justifies only
-// the reuse of memory and reading a copy on the host.
+// In real CUDA, a successful query orders all later work after the queried work. But NCCL's
+// watchdog queries constantly, so with that rule, races would come and go depending on timing. By
+// default, a successful query therefore only makes it safe to reuse memory and to read a copy on
+// the host.
 bool query(const Clock& clock) {
   Lock lock(state.mutex);
   if (!is_complete(clock)) return false;
@@ -334,10 +338,10 @@ bool query(const Clock& clock) {
 
 }  // namespace emulator
 
-// ---- Functions that Python calls ----------------------------------------------------------------
+// ---- Functions called from Python ---------------------------------------------------------------
 
-// Lets a successful query order later work. To keep finding races, the device then appears to be
-// slow: an operation is not seen complete until `kQueryLag` after its launch.
+// Makes a successful query order later work, as in real CUDA. To still catch races, we make the
+// device look slow: an operation isn't reported as complete until `kQueryLag` after its launch.
 extern "C" void emulator_trust_queries() {
   emulator::Lock lock(emulator::state.mutex);
   emulator::state.trusts_queries = true;

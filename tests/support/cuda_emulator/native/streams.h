@@ -1,8 +1,8 @@
-// Streams as vector clocks, and the race detector that is built on them.
+// Models streams as vector clocks, and builds a race detector on top of them.
 //
 // Kernels run on the launching thread as soon as their dependencies are complete, and NCCL
-// operations run on background threads. The order in which they actually run is irrelevant to the
-// detector: two accesses race unless a stream, an event or a host sync orders them.
+// operations run on background threads. The detector ignores the order in which they actually run:
+// two accesses race unless they're ordered by a stream, an event or a host sync.
 #pragma once
 
 #include <driver_types.h>
@@ -31,7 +31,7 @@ struct Access {
   std::vector<Dimension> dims = {};
 };
 
-// The position of an operation in its stream, and everything that must complete before it starts.
+// An operation's position in its stream, and everything that must complete before it starts.
 struct Operation {
   StreamId stream;
   int64_t tick;
@@ -39,7 +39,7 @@ struct Operation {
 };
 
 extern thread_local int current_device;
-// Whether torch's host code for a CUDA operator is running. Its launches then have no effect.
+// True while we dry-run PyTorch's host code for a CUDA operator. Its launches then have no effect.
 extern thread_local bool dry_run;
 
 // Fills memory with bytes that read as NaN in every floating-point dtype, and as -1 in integers.
@@ -47,26 +47,26 @@ void poison(void* data, size_t bytes);
 
 // ---- Operations ---------------------------------------------------------------------------------
 
-// Appends a kernel to a stream, reports its races, and blocks until the caller may execute it.
+// Appends a kernel to a stream, reports any races, and blocks until the caller can execute it.
 void launch_kernel(cudaStream_t stream, const std::string& name,
                    const std::vector<Access>& accesses);
 
-// Appends an operation that another thread will execute, and reports its races. It also depends on
-// `previous`, which is then advanced past it. With `exclusive`, it starts only after all earlier
-// operations of all streams.
+// Appends an operation that another thread will execute, and reports any races. The operation also
+// depends on `previous`, which is then advanced to include it. If `exclusive` is set, it waits for
+// all earlier operations on all streams.
 Operation launch_in_background(cudaStream_t stream, const std::string& name,
                                const std::vector<Access>& accesses, Clock& previous,
                                bool exclusive);
 void wait_until_ready(const Operation& operation);
 void complete(const Operation& operation);
 
-// Poisons the destination of an asynchronous copy to the host, which the stream has just made,
-// until the host has waited for that copy.
+// Call this right after an asynchronous copy to the host. It poisons the destination until the host
+// has waited for the copy.
 void hide_until_synchronized(cudaStream_t stream, void* data, size_t bytes);
-// Reports a race if the host changes the source of an asynchronous copy to the device, which the
-// stream has just made, before it has waited for that copy.
+// Call this right after an asynchronous copy to the device. It reports a race if the host modifies
+// the source before waiting for the copy.
 void watch_until_synchronized(cudaStream_t stream, const void* data, size_t bytes);
-// Ends both for the host memory that the next operation on the stream reads or overwrites.
+// Stops hiding and watching any host memory that the stream's next operation reads or overwrites.
 void release_to_stream(cudaStream_t stream, const void* data, size_t bytes);
 
 // Called when the caching allocator hands out a block.

@@ -1,5 +1,5 @@
-// Functions whose arguments do not matter. Their headers are not included, so one definition fits
-// every signature. In all of these libraries, 0 means success.
+// Stubs for functions whose arguments don't matter. We don't include their headers, so the same
+// definition works for any signature. In all of these libraries, 0 means success.
 #include "counters.h"
 #include "reports.h"
 
@@ -14,13 +14,13 @@ SUCCEEDS(cudaKernelSetAttributeForDevice)
 SUCCEEDS(nvmlInit)
 SUCCEEDS(nvmlInit_v2)
 
-// ---- Objects that live as long as a graph, and are never freed here -----------------------------
+// ---- Objects tied to a graph's lifetime, which we never free ------------------------------------
 
 SUCCEEDS(cudaGraphRetainUserObject)
 SUCCEEDS(cudaUserObjectCreate)
 SUCCEEDS(cudaUserObjectRelease)
 
-// ---- Driver functions that must exist for torch to load its table of them -----------------------
+// ---- Driver functions that PyTorch needs in order to load its function table --------------------
 
 SUCCEEDS(cuCtxSetCurrent)
 SUCCEEDS(cuDeviceGet)
@@ -40,7 +40,7 @@ SUCCEEDS(cuOccupancyMaxActiveBlocksPerMultiprocessor)
 SUCCEEDS(cuPointerGetAttribute)
 SUCCEEDS(cuTensorMapEncodeTiled)
 
-// ---- NVML functions that must exist for torch to describe an out-of-memory error ----------------
+// ---- NVML functions that PyTorch needs in order to report an out-of-memory error ----------------
 
 SUCCEEDS(nvmlDeviceGetHandleByPciBusId_v2)
 SUCCEEDS(nvmlDeviceGetNvLinkRemoteDeviceType)
@@ -52,10 +52,10 @@ extern "C" int nvmlDeviceGetComputeRunningProcesses(void*, unsigned* count, void
   return 0;
 }
 
-// ---- cuBLAS, whose results come from the CPU kernels --------------------------------------------
+// ---- cuBLAS (the actual results come from the CPU kernels) --------------------------------------
 
 extern "C" int cublasCreate_v2(void** handle) {
-  *handle = handle;  // Any pointer other than null will do.
+  *handle = handle;  // Any non-null pointer will do.
   return 0;
 }
 
@@ -99,10 +99,10 @@ MATRIX_PRODUCTS(D)
 MATRIX_PRODUCTS(C)
 MATRIX_PRODUCTS(Z)
 
-// ---- CUPTI, without which the profiler records only the host -----------------------------------
+// ---- CUPTI is disabled, so the profiler only records host activity -----------------------------
 
-// The real library needs undocumented parts of the driver. Without them, version 13.0 returns an
-// error, but 13.2 overflows the stack, because cuptiGetResultString() calls itself.
+// The real library relies on undocumented driver features. Without them, version 13.0 returns an
+// error, but 13.2 overflows the stack because cuptiGetResultString() calls itself.
 #define NOT_INITIALIZED(name) \
   extern "C" int name() { return 15; /* CUPTI_ERROR_NOT_INITIALIZED */ }
 

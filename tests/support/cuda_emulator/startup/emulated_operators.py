@@ -1,4 +1,4 @@
-"""Selects the operators to emulate, and computes those that have no equivalent CPU kernel."""
+"""Selects the operators to emulate, and implements the ones with no equivalent CPU kernel."""
 
 from __future__ import annotations
 
@@ -18,17 +18,19 @@ from torch.nn.parallel import DistributedDataParallel
 
 aten = torch.ops.aten
 
-# These only change metadata or copy to the host, so their CUDA implementations work as they are.
+# These operators only change metadata or copy to the host, so their CUDA implementations work as
+# is.
 _LAUNCHES_NO_KERNEL = re.compile(
     r"aten::(empty|empty_strided|resize_|set_|is_set_to|record_stream|_local_scalar_dense"
     r"|_fused_sdp_choice|_efficientzerotensor)"
 )
-# These need a library that has no stub, such as cuDNN, cuSOLVER or cuFFT, or real results.
+# These operators need either real kernel results or a library that we don't stub, such as cuDNN,
+# cuSOLVER or cuFFT.
 _CANNOT_DRY_RUN = re.compile(
     r"aten::(convolution(_backward)?|_?linalg_(?!vector_norm).*|_fft_.*|_embedding_bag.*"
     r"|_scaled_dot_product_cudnn_attention(_backward)?)"
 )
-# These have one implementation for all devices, which launches kernels itself.
+# These operators use one implementation for all devices, and it launches kernels directly.
 _COMPOSITES = ("aten::copy_", "aten::convolution", "aten::convolution_backward")
 
 _references = torch.library.Library("emulator", "DEF")
@@ -48,11 +50,12 @@ def install() -> None:
         _references.impl(name, function, "CPU")
 
     torch.cuda._lazy_call(native.watch_allocator)
-    torch.cuda._sleep = lambda cycles: None  # Races are found by their order, without a delay.
+    torch.cuda._sleep = lambda cycles: None  # Races are detected from ordering, so skip the delay.
     torch.backends.cudnn.enabled = False
     torch.backends.cuda.enable_cudnn_sdp(False)
     if torch.__version__ >= "2.15":
-        # Work.wait() no longer makes the stream wait for an operation that it has seen complete.
+        # In these versions, Work.wait() doesn't make the stream wait if a query shows that the
+        # operation is already complete.
         ctypes.CDLL(None).emulator_trust_queries()
     _wait_for_ddp_constructor()
 
@@ -64,10 +67,10 @@ def _launches_kernels(name: str, overload: str) -> bool:
 
 
 def _wait_for_ddp_constructor() -> None:
-    """Make the default stream wait for the stream on which DDP is constructed.
+    """Make the default stream wait for the stream that DDP was constructed on.
 
     Lightning constructs DDP on a side stream and never waits for it, so the first forward pass
-    races with the broadcast of the parameters. test_emulator.py shows this without our library.
+    races with the parameter broadcast. test_emulator.py reproduces this without our library.
     """
     construct = DistributedDataParallel.__init__
 
@@ -81,23 +84,23 @@ def _wait_for_ddp_constructor() -> None:
 
 
 # ---- Fused attention -----------------------------------------------------------------------------
-# Tensors have the shape (batch, heads, seq_len, head_dim). The signatures are those of ATen.
+# Tensors have shape (batch, heads, seq_len, head_dim). The function signatures match ATen's.
 
 _UNUSED = torch.empty(0)
 _LSE_ALIGNMENT = 32  # The memory-efficient kernel pads the log-sum-exp to a multiple of this.
 
 
 class Attention:
-    """The unfused attention of some queries to some keys, computed in float32.
+    """An unfused reference implementation of attention, computed in float32.
 
     Args:
-        query: The queries. Their number of heads is a multiple of that of the keys.
+        query: The queries. The number of query heads must be a multiple of the number of key heads.
         key: The keys.
         value: The values.
         bias: A tensor that is added to the scores.
         dropout_p: Must be zero.
-        diagonal: The last diagonal of the scores that is not masked, or None for no mask.
-        scale: The factor of the scores. Defaults to ``head_dim ** -0.5``.
+        diagonal: The last unmasked diagonal of the score matrix, or None for no mask.
+        scale: The scaling factor for the scores. Defaults to ``head_dim ** -0.5``.
     """
 
     def __init__(
@@ -127,7 +130,7 @@ class Attention:
             self._scores.masked_fill_(future, -torch.inf)
 
     def forward(self) -> tuple[Tensor, Tensor]:
-        """Return the output and the log-sum-exp. Both are zero for a query that sees no key."""
+        """Return the output and the log-sum-exp. Both are zero for fully masked queries."""
         lse = self._scores.logsumexp(3)
         return aten._safe_softmax(self._scores, 3) @ self._value, lse.where(~lse.isneginf(), 0)
 
@@ -146,7 +149,7 @@ class Attention:
 
 
 def _check_aligned(*tensors: Tensor) -> None:
-    """Raise where the fused kernels would crash, because they use 16-byte loads."""
+    """Raise an error on misaligned tensors, which would crash the fused kernels' 16-byte loads."""
     for x in tensors:
         strides = [x.stride(dim) * x.itemsize for dim in range(x.dim() - 1) if x.size(dim) > 1]
         if any(offset % 16 for offset in (x.data_ptr(), *strides)):
@@ -181,9 +184,9 @@ def _flash_backward(*arguments: Any, scale: float | None = None) -> tuple[Tensor
 def _packed_sequences(
     qkv: tuple[Tensor, ...], layout: tuple[Any, ...], options: dict[str, Any]
 ) -> Iterator[tuple[slice, Attention]]:
-    """Yield the queries and the attention of each sequence of a variable-length call.
+    """Yield the query rows and an ``Attention`` for each sequence in a variable-length call.
 
-    Here, tensors have the shape (tokens, heads, head_dim), and lse has the shape (heads, tokens).
+    Here, tensors have shape (tokens, heads, head_dim), and lse has shape (heads, tokens).
     """
     query, key, value = qkv
     query_bounds, key_bounds, max_queries, max_keys, dropout_p, is_causal = layout
@@ -193,7 +196,7 @@ def _packed_sequences(
         lengths = bounds.diff()
         if bounds[0] != 0 or bounds[-1] != len(x) or lengths.min() < 0:
             raise RuntimeError(f"emulator: {bounds.tolist()} do not divide {len(x)} tokens")
-        if lengths.max() > longest:  # The kernel would leave the other rows undefined.
+        if lengths.max() > longest:  # The real kernel would leave the extra rows undefined.
             raise RuntimeError(f"emulator: a sequence of {bounds.tolist()} exceeds {longest}")
 
     pairs = zip(pairwise(query_bounds.tolist()), pairwise(key_bounds.tolist()), strict=True)
@@ -231,8 +234,9 @@ def _packed_backward(*arguments: Any, **options: Any) -> tuple[Tensor, ...]:
     return tuple(_end_to_end(parts) for parts in zip(*grads, strict=True))
 
 
-# For the key of each of cuDNN's backward plans, the strides of the output and of its gradient. The
-# plan fixes these, but torch leaves them out of the key (aten/src/ATen/native/cudnn/MHA.cpp).
+# Maps each cuDNN backward plan's cache key to the strides of the output and its gradient. A plan
+# only works for those strides, but PyTorch leaves them out of the key (see
+# aten/src/ATen/native/cudnn/MHA.cpp).
 _cudnn_plans: dict[object, object] = {}
 
 
@@ -322,12 +326,12 @@ def _efficient_backward(
     ).backward(grad, output, lse)
 
 
-# ---- The kernels of SyncBatchNorm ----------------------------------------------------------------
-# They follow aten/src/ATen/native/cuda/Normalization.cuh. The dry run checks the dtypes.
+# ---- SyncBatchNorm kernels -----------------------------------------------------------------------
+# These follow aten/src/ATen/native/cuda/Normalization.cuh. The dry run checks the dtypes.
 
 
 def _by_channel(x: Tensor) -> Tensor:
-    """Return the elements of each channel as one column, in the dtype of the sums."""
+    """Reshape ``x`` to one column per channel, in the accumulation dtype."""
     wide = x.to(torch.promote_types(x.dtype, torch.float32))
     return wide.movedim(1, -1).reshape(-1, x.size(1))
 
@@ -337,7 +341,7 @@ def _like_input(columns: Tensor, x: Tensor) -> Tensor:
 
 
 def _check_vectors(x: Tensor, *vectors: Tensor | None) -> None:
-    """Raise where a kernel would misread a vector, whose size and stride it ignores."""
+    """Raise an error if the real kernel, which ignores size and stride, would misread a vector."""
     for vector in vectors:
         if vector is not None and (vector.shape != (x.size(1),) or not vector.is_contiguous()):
             raise RuntimeError("emulator: batch norm reads one contiguous value for each channel")
@@ -361,7 +365,7 @@ def _batch_norm_gather_stats(
     _check_vectors(means, running_mean, running_var)
     mean = torch.zeros_like(means[0])
     squares = torch.zeros_like(mean)
-    total = torch.zeros((), dtype=torch.int32)  # It overflows, as in the kernel.
+    total = torch.zeros((), dtype=torch.int32)  # This can overflow, just like in the real kernel.
     # If the first rank has no elements, its share is 0 / 0.
     for rank_mean, invstd, count in zip(means, invstds, counts.to(mean.dtype), strict=True):
         share = count / (total + count)
@@ -415,8 +419,8 @@ def _batch_norm_backward_elemt(
     return _like_input(result, x)
 
 
-# ---- Operators and mixed dtypes that only CUDA has ----------------------------------------------
-# The results are rounded when they are copied into the outputs of the dry run.
+# ---- Operators and dtype combinations that only CUDA supports -----------------------------------
+# Results are rounded when they're copied into the outputs that the dry run allocated.
 
 _HALF_DTYPES = (torch.float16, torch.bfloat16)
 
