@@ -57,7 +57,7 @@ def start_swap(outgoing: Tensor, incoming: Tensor) -> list[dist.Work]:
 
 
 def swap(to_left: Tensor, to_right: Tensor, out: Tensor | None = None) -> Pair:
-    """Exchange tensors with both neighbors, receiving into the two rows of ``out``."""
+    """Swap with both neighbors and return (from left, from right) as the two rows of ``out``."""
     if out is None:
         out = to_left.new_empty(2, *to_left.shape)
     from_left, from_right = out.unbind()

@@ -264,7 +264,10 @@ def _siglip_loss(exchange: Exchange) -> Steps:
 def _loss_steps(
     ours: Callable[..., Tensor], rival: Callable[..., Tensor], inputs: Sequence[Tensor]
 ) -> Steps:
-    """Return steps that treat scale and bias as parameters, as their per-rank gradients differ."""
+    """Return steps that treat the scale and bias as parameters, so their gradients aren't compared.
+
+    Those gradients only match between the two implementations after summing across ranks.
+    """
     features = inputs[:2]
     scalars = [x.requires_grad_() for x in inputs[2:]]
 

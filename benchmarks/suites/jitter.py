@@ -158,7 +158,7 @@ def rings_by_hand(x: Tensor, work: Work) -> Tensor:
 
 
 def layers(start: Start, join: Callable[[Tensor], Tensor], x: Tensor, work: Work) -> Tensor:
-    """Run layers that overlap work with an all-to-all, and return the input's gradient."""
+    """Run layers that overlap work with an all-to-all, then backpropagate to the input."""
     x = leaf = x.detach().requires_grad_()
     for _ in range(SLEEPS // 2):
         wait = start(x)
@@ -169,7 +169,10 @@ def layers(start: Start, join: Callable[[Tensor], Tensor], x: Tensor, work: Work
 
 
 def race(title: str, baseline: Run, ours: Run) -> Times:
-    """Check that both runs agree, then time the slowest rank. A round's runs share their sleeps."""
+    """Check that both implementations agree, then time them on the slowest rank.
+
+    Within a round, every implementation gets the same sleep durations.
+    """
     check_agreement(title, ours(make_work(ROUNDS)), baseline(make_work(ROUNDS)))
     runs = [(BASELINE, baseline), (REPEAT, baseline), (OVER_GLOO, ours)]
     times: Times = {name: [] for name, _ in runs}

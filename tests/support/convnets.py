@@ -14,7 +14,7 @@ from collectives.testing import simulate
 
 
 class ShardConv1d(nn.Conv1d):
-    """A sharded 1-D convolution, equivalent to ``nn.Conv1d(..., 3, padding=1)`` on all shards."""
+    """Computes this rank's shard of ``nn.Conv1d(..., 3, padding=1)`` applied to the full input."""
 
     def __init__(self, exchange: Exchange, in_channels: int = 1, out_channels: int = 1) -> None:
         super().__init__(in_channels, out_channels, kernel_size=3)

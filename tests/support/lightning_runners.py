@@ -169,7 +169,8 @@ def under_lightning(recipe: Recipe, **overrides: Any) -> Weights:
     if recipe.resume is not None:
         overrides["max_epochs"] = 2  # The epoch saved in the checkpoint counts as the first.
     make_trainer(recipe, **overrides).fit(module, ckpt_path=recipe.resume)
-    return module.final_weights or full_weights(module.net)  # A fork's weights are copied back.
+    # If the Trainer forks, final_weights isn't set here, but the weights are copied back into net.
+    return module.final_weights or full_weights(module.net)
 
 
 # ---- Fabric --------------------------------------------------------------------------------------

@@ -70,7 +70,7 @@ def as_nobody(command: list[str]) -> list[str]:
     """Return a command line that lets root run ``command`` as the user ``nobody``.
 
     Python may be installed in a private directory such as /root, so we leave the user the
-    capability to read any file. That isn't enough if the container doesn't have this capability, or
+    capability to read any file. That won't work if the container doesn't have this capability, or
     if only root can execute Python. In those cases, we fall back to a broader capability that also
     allows writing.
     """

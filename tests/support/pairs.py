@@ -55,7 +55,7 @@ def row(xs: list[Tensor], rank: int) -> list[Tensor]:
 
 
 def edges(size: int) -> list[tuple[int, int]]:
-    """Return edges where rank 0 only sends, the last rank only receives, and one is duplicated."""
+    """Return edges, including a duplicate, where rank 0 only sends and the last only receives."""
     return [(0, r) for r in range(1, size)] + [(r, size - 1) for r in range(size - 1)]
 
 

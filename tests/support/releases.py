@@ -17,7 +17,8 @@ from torch.torch_version import TorchVersion
 HAS_MODEL_PARALLEL = hasattr(pl.strategies, "ModelParallelStrategy")
 HAS_WEIGHT_AVERAGING = hasattr(pl.callbacks, "EMAWeightAveraging")
 LOADS_BEFORE_CONFIGURE_MODEL = lightning.__version__.startswith("2.1.")
-EXITS_ON_INTERRUPT = TorchVersion(lightning.__version__) >= "2.4"  # Earlier, fit() returns.
+# In older versions, fit() just returns when it's interrupted.
+EXITS_ON_INTERRUPT = TorchVersion(lightning.__version__) >= "2.4"
 FabricModelParallel: Any = getattr(lightning.fabric.strategies, "ModelParallelStrategy", None)
 MixedPrecision: Any = (
     getattr(pl.plugins, "MixedPrecision", None) or vars(pl.plugins)["MixedPrecisionPlugin"]

@@ -64,7 +64,7 @@ class Sharding:
 
 
 def shardings(call: Call, rng: random.Random) -> Iterator[Sharding]:
-    """Yield a sharding for each dimension of the first tensor, then one for random tensors."""
+    """Shard the first tensor along each dimension in turn, then a random subset of the tensors."""
     ndims = [x.dim() * (x.layout == torch.strided) for x in call.tensors()]
     mesh: tuple[int, ...]
     for dim in range(ndims[0] if ndims else 0):

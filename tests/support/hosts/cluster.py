@@ -138,7 +138,7 @@ class Cluster:
         return Job(processes)
 
     def lightning(self, arguments: Program, env: Variables | None = None) -> Job:
-        """Start one process per node, as you would for ``Trainer(num_nodes=...)`` by hand."""
+        """Start one process per node, like running ``Trainer(num_nodes=...)`` with no launcher."""
         processes = []
         for node in range(self.size):
             variables = {**self._master(), "NODE_RANK": node, **(env or {})}

@@ -1,4 +1,4 @@
-"""Emulates a slow link by creating two tap devices and copying Ethernet frames between them.
+"""Emulates link latency by creating two tap devices and copying Ethernet frames between them.
 
 Usage: ``python delay_line.py HOST_END SWITCH_END``. Each line on standard input sets the delay, in
 milliseconds, for frames leaving the node, and is acknowledged with a line on standard output. The

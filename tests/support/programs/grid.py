@@ -44,7 +44,10 @@ class Grid(NamedTuple):
         return [by_rank[first + position * self._stride] for position in range(self.length)]
 
     def source(self, rank: int, offset: int) -> int | None:
-        """Return the rank ``offset`` positions before ``rank``, or ``None`` if out of bounds."""
+        """Return the rank ``offset`` positions before ``rank``.
+
+        Returns ``None`` if that position is past the boundary of a non-periodic axis.
+        """
         position = self.position(rank) - offset
         if not self.wraps and position not in range(self.length):
             return None

@@ -34,7 +34,7 @@ def search(
 
 
 def sample(programs: st.SearchStrategy[Program], count: int, seed: int) -> list[Program]:
-    """Return programs for real ranks, which can't continue after an error to do shrinking."""
+    """Return programs for real ranks, which stop at the first error, so shrinking can't work."""
     generated: list[Program] = []
     search(programs, generated.append, count, seed)
     return generated
