@@ -119,7 +119,10 @@ class DDPGuard:
         self._loss_nodes = [loss.grad_fn] if writes_zeros else []
 
     def _may_be_idle(self) -> bool:
-        """Return whether there are no gradients yet and the loss is constant (walks its graph)."""
+        """Return whether there are no gradients yet and the loss is a constant.
+
+        This walks the loss's autograd graph to see if it depends on any parameter or exchange.
+        """
         return bool(self._loss_nodes) and is_constant(self._loss_nodes, self._all_parameters)
 
     def finish_backward(self, *, on_all_ranks: bool) -> None:
@@ -141,7 +144,10 @@ class DDPGuard:
         return self._ddp.require_backward_grad_sync and uses_ddp_reducer(self._ddp)
 
     def end_step(self) -> None:
-        """Call this before using the gradients. Later backward passes can't add to them."""
+        """Check that DDP's reduction is complete. Call this before using the gradients.
+
+        Any backward pass after this call belongs to the next step.
+        """
         self.check_complete()
         self._must_complete = False
         self._has_reduced_nothing = False

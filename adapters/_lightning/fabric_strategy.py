@@ -85,7 +85,11 @@ class RankLocalMixin(RankLocalMixinBase):
     def clip_gradients_norm(
         self, module: nn.Module, optimizer: Optimizer, *args: Any, **options: Any
     ) -> Any:
-        """Clip by the global norm, since any rank's optimizer may have rank-local parameters."""
+        """Clip gradients by their norm across all ranks, if a model uses ``rank_local``.
+
+        We do this even if this rank's optimizer has no rank-local parameters, because another
+        rank's optimizer might have some.
+        """
         local_state = find_rank_local_state(module) or self._latest_sharded
         if local_state is None:
             return super().clip_gradients_norm(module, optimizer, *args, **options)
@@ -126,7 +130,10 @@ class RankLocalMixin(RankLocalMixinBase):
             restore(self.checkpoint_io, "load_checkpoint")
 
     def _find_local_state_in(self, state: dict[str, Any]) -> RankLocalState | None:
-        """Return the first rank-local state found in ``state``, or else the most recent one."""
+        """Return the rank-local state of the first module in ``state`` that has one.
+
+        If there's no such module, fall back on the most recently registered module's state.
+        """
         for value in state.values():
             local_state = find_rank_local_state(value)
             if local_state is not None:

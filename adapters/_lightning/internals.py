@@ -1,6 +1,7 @@
 """Wraps the private Lightning API. Only the opt-in strategies and callbacks need it.
 
-Where we read an attribute with a default, it's fine for a Lightning release not to have it.
+If an attribute is read with a ``getattr`` default, the library still works on a Lightning release
+that doesn't have it.
 """
 
 from __future__ import annotations
@@ -77,7 +78,10 @@ def convert_batch_norms(strategy: Any) -> None:
 
 
 def is_spawned(strategy: Strategy) -> bool:
-    """Return whether a main process spawned the ranks. It only keeps rank 0's state dict."""
+    """Return whether the ranks were spawned by a main process, as with ``ddp_spawn``.
+
+    After the run, Lightning only copies rank 0's state dict back to the main process.
+    """
     return is_instance(strategy.launcher, "_MultiProcessingLauncher")
 
 

@@ -86,7 +86,10 @@ class Preemption(Callback):
             self.signals.start_validation_batch()
 
     def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:  # noqa: ARG002
-        """Stop later hooks from waiting for a lost rank until the process group is replaced."""
+        """If a rank was lost, skip the strategy's collectives so that later hooks don't hang.
+
+        The collectives work normally again once the process group is replaced.
+        """
         is_rank_lost = isinstance(exception, ExchangeError) and exception.is_rank_lost
         if is_rank_lost and dist.is_initialized() and is_plain_ddp(trainer.strategy):
             broken = weakref.ref(dist.group.WORLD)
@@ -122,7 +125,10 @@ def _find_callback(trainer: Any) -> Preemption:
 
 
 def _take_over_handlers(connector: Any, register: Callable[[], None]) -> None:
-    """Replace Lightning's handlers right away, since the next hook runs after data loader setup."""
+    """Let Lightning install its signal handlers, then immediately replace them with ours.
+
+    We can't wait for the next callback hook, because it only runs after data loader setup.
+    """
     register()
     trainer = connector.trainer
     _find_callback(trainer).signals = DeferredSignals(trainer, install_callback(trainer).safeguards)

@@ -71,7 +71,11 @@ def check_strategy(strategy: object, local_state: RankLocalState, *, exporter: s
 
 
 def check_trainer(trainer: Trainer, local_state: RankLocalState) -> None:
-    """Raise if a Trainer would treat shards as replicas. Single-device evaluation is allowed."""
+    """Raise an error if the Trainer's strategy doesn't support rank-local parameters.
+
+    A built-in strategy would assume they're the same on all ranks. Evaluating on a single device is
+    allowed with any strategy.
+    """
     if trainer.world_size > 1 or trainer.state.fn == "fit":
         # If the user's project has its own `adapters` package, this resolves to
         # collectives.adapters.lightning.
@@ -87,7 +91,10 @@ def check_run(trainer: Trainer, module: LightningModule) -> None:
 
 
 def check_evaluation(trainer: Trainer, module: LightningModule) -> None:
-    """Raise if a built-in strategy would evaluate just one shard. Runs after checkpoint loading."""
+    """Raise an error if a built-in strategy would evaluate only one rank's shard of the model.
+
+    This check runs after the checkpoint is loaded.
+    """
     local_state = find_rank_local_state(module)
     if local_state is not None and not isinstance(trainer.strategy, RankLocalMixinBase):
         local_state.prepare()  # Raises an error unless the module has every rank's weights.

@@ -114,7 +114,10 @@ def flatten_loaders(loaders: object) -> list[object]:
 
 
 def is_plain_loader(loader: Any) -> bool:
-    """Return whether a loader uses only standard sampling. Custom samplers may estimate len()."""
+    """Return whether a loader only uses standard samplers, so its ``len()`` is exact.
+
+    A custom sampler's length might only be an estimate.
+    """
     if getattr(type(loader), "__iter__", None) is not DataLoader.__iter__:
         return False
     sampler = loader.sampler if loader.batch_sampler is None else loader.batch_sampler

@@ -30,7 +30,10 @@ _HINT = "return even_steps(loader, self.exchange) from train_dataloader()"
 
 
 class EvenBatches:
-    """Compares the ranks' progress on every batch, until they diverge or we know they won't.
+    """Checks that all ranks run the same number of training batches.
+
+    The ranks compare their progress on every batch, until they either diverge or are guaranteed to
+    stay in sync.
 
     If the loaders' lengths are exact and equal, this only costs one comparison per run, or one per
     epoch if the loaders are reloaded.
@@ -59,20 +62,20 @@ class EvenBatches:
         self._compare(is_last=False)  # With rank_local, ranks may resume in different epochs.
 
     def start_batch(self) -> None:
-        """Check whether this batch is missing, or is the epoch's last, on only some ranks."""
+        """Check that the ranks agree on whether there's a batch and whether it ends the epoch."""
         self._has_started_batch = True
         if not self._is_decided:
             self._compare(is_last=_is_last_batch(self._trainer))
 
     def end_batch(self) -> None:
-        """Run this batch's comparison if ``start_batch`` wasn't called."""
+        """Compare progress across ranks, unless ``start_batch`` was called for this batch."""
         if not self._has_started_batch:  # Lightning skips the start hook for a None batch.
             is_padding = pads_with_none(self._trainer.train_dataloader)
             self._compare(is_last=_is_last_batch(self._trainer), is_padding=is_padding)
         self._has_started_batch = False
 
     def end_epoch(self) -> None:
-        """If our loader was empty or ended early, compare with the ranks that are still going."""
+        """If our loader was empty or ended early, compare progress with the other ranks."""
         self._has_started_batch = False
         if not _is_last_batch(self._trainer) and not _stops(self._trainer):
             self._compare(is_last=True)

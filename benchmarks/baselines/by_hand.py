@@ -205,7 +205,7 @@ class AllToAll(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: FunctionContext, grad: Tensor) -> Tensor:
-        """Exchange the gradient's rows in the same way."""
+        """Run the same all-to-all on the gradient."""
         return AllToAll.forward(ctx, grad)
 
 
@@ -370,7 +370,10 @@ def _normalize(module: nn.BatchNorm2d, x: Tensor) -> Tensor:
 
 
 def split_by_rows(model: nn.Module) -> None:
-    """Make a ResNet's layers work on shards. Pooling follows a ReLU, so zero padding is safe."""
+    """Convert a ResNet's layers to work on images that are sharded by rows.
+
+    Padding with zeros is safe for max pooling, because its input comes from a ReLU.
+    """
     for module in model.modules():
         if isinstance(module, nn.BatchNorm2d):
             module.forward = partial(_normalize, module)  # type: ignore[method-assign]

@@ -38,7 +38,8 @@ class _Clip(torch.autograd.Function):
         texts = all_gather(text)
         logits = scale * image @ texts.T
         positives = logits.diagonal(first).clone()
-        # Build the gradient of both cross-entropies with respect to the logits in place.
+        # Compute the gradient of the two cross-entropy losses with respect to the logits, using
+        # in-place operations.
         grad_logits = logits.softmax(1)
         row_lse = logits.amax(1) - grad_logits.amax(1).log()
         # Each text's logits form a column, which is spread across the ranks.

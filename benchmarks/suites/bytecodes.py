@@ -1,7 +1,8 @@
 """Counts the bytecodes the library executes per step, a measure unaffected by machine load.
 
-Small calls have no hot spot, so their run time tracks this count. To see where the bytecodes are
-spent, run this command, which prints the count for every Python call in a job::
+In a call with small tensors, no single function dominates, so the run time is roughly proportional
+to this count. To see where the bytecodes are spent, run this command, which prints the count for
+every Python call in a job::
 
     python -m benchmarks.suites.bytecodes exchange
 """

@@ -239,7 +239,7 @@ def _timed_jobs() -> list[Job]:
 
 
 def _measure_steps() -> dict[Job, Cost]:
-    """Measure each row of the table, plus the shorter sequences that the rows are compared with."""
+    """Measure every job in the table, plus single-process runs on one rank's share of tokens."""
     costs = {job: measure(job) for job in _timed_jobs()}
     shares = {job.share() for job in costs} - costs.keys()
     if on_gpus():

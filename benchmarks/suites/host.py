@@ -282,7 +282,10 @@ def measure_on_rank(name: str) -> Footprints:
 
 
 def measure_collective(name: str) -> Footprints:
-    """Return the maximum costs across ranks. Uses fresh processes, as NCCL only connects once."""
+    """Measure a collective and return the maximum costs across ranks.
+
+    We use fresh processes, because NCCL would reuse the connections from an earlier collective.
+    """
     ours, by_hand = zip(*run_emulated(RANKS, measure_on_rank, name), strict=True)
     return Footprints(highest(ours), highest(by_hand))
 

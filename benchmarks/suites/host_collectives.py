@@ -27,7 +27,7 @@ Function = Callable[[Tensor], Tensor]
 
 
 class Collective(NamedTuple):
-    """A row of the table.
+    """A collective to measure, which becomes one row of the results table.
 
     Args:
         title: The label of the row.
@@ -173,7 +173,7 @@ def _random_routes(rank: int, world_size: int, step: int) -> tuple[list[int], li
 
 
 def simulated_all_to_all(exchange: Exchange, step: int, *, has_cat_sizes: bool) -> Step:
-    """Return a simulated rank's forward and backward step for an ``all_to_all`` with new sizes."""
+    """Return a simulated forward and backward step for an ``all_to_all`` with random sizes."""
     sent, received = _random_routes(exchange.rank, exchange.size, step)
     cat_sizes = received if has_cat_sizes else None
     x = torch.ones(ROWS, requires_grad=True)

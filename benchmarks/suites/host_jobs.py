@@ -50,7 +50,7 @@ class Steps(NamedTuple):
 
 
 class Job(NamedTuple):
-    """A row of the table.
+    """An operation to measure, which becomes one row of the results table.
 
     Args:
         title: The label of the row.

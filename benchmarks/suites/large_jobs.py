@@ -1,7 +1,7 @@
 """Measures how one rank's costs grow with the size of the job.
 
-The first table counts what real processes use at startup. The second is a model: it times the host
-code of a single rank whose peers don't exist.
+The first table counts the resources that real processes use at startup. The second is an estimate:
+it times a single rank's host code, with fake peers that reply instantly.
 """
 
 from __future__ import annotations
@@ -86,7 +86,7 @@ def start_up() -> None:
 
 
 def format_usage(ranks: Sequence[Usage]) -> list[str]:
-    """Return the cells of one row, which are medians across ranks except for rank 0's files."""
+    """Format one table row. Each cell is a median across ranks, except rank 0's open files."""
     columns = zip(*(rank.resources for rank in ranks), strict=True)
     typical = Resources(*map(median_low, columns))
     return [
@@ -123,7 +123,7 @@ CALLS_PER_ROUND = 20
 
 
 class Case(NamedTuple):
-    """A call to time, and whether its input and its output contain one batch for each rank."""
+    """A call to time, with flags for whether its input and output grow with the world size."""
 
     call: Callable[[Exchange, Tensor], Tensor]
     splits_input: bool = False
@@ -184,11 +184,11 @@ class EchoTransport:
         return []
 
     def may_receive_early(self, _peer: int) -> bool:
-        """Return ``True``, as gloo does."""
+        """Allow receives to be posted early, like the gloo transport does."""
         return True
 
     def may_verify_late(self) -> bool:
-        """Return ``False``, as on GPUs."""
+        """Return ``False``, since envelopes can't be verified late on GPUs either."""
         return False
 
     def waiting_order(self, peers: Sequence[int]) -> list[int]:
@@ -209,7 +209,7 @@ def host_time(case: Case, size: int) -> float:
     exchange = Exchange(Ring, adapter)
     use_simulated_nccl(exchange, moves_data=False)
     x = torch.ones(BATCH_SIZE * (size if case.splits_input else 1), requires_grad=True)
-    # Autograd rejects this gradient if the model produces an output of the wrong size.
+    # If our fake peers cause the output to have the wrong size, autograd will reject this gradient.
     gradient = torch.ones(BATCH_SIZE * (size if case.concatenates else 1))
 
     def time_calls(count: int) -> float:
@@ -232,7 +232,10 @@ def model_table() -> str:
 
 
 def record_model_table() -> None:
-    """Run the model in a fork, because later benchmarks may need to fork the main process."""
+    """Build and record the host time table.
+
+    This runs in a child process, because later benchmarks may need to fork the main process.
+    """
     torch.set_num_threads(1)
     gc.unfreeze()  # A real rank pays for garbage collection.
     record(table=model_table())

@@ -65,7 +65,10 @@ def make_inputs(batch_size: int, scalars: list[float]) -> list[Tensor]:
 
 @torch.enable_grad()
 def feature_gradients(inputs: list[Tensor], loss: Loss) -> list[Tensor]:
-    """Compute all gradients, but drop the scalars', since only their mean over ranks must match."""
+    """Compute all gradients, but only return the ones for the image and text features.
+
+    The scale and bias gradients only match across implementations after averaging over ranks.
+    """
     trainable = [x for x in inputs if x.requires_grad]
     return [grad for grad in torch.autograd.grad(loss(*inputs), trainable) if grad.dim() > 0]
 

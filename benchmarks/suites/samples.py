@@ -1,4 +1,4 @@
-"""Times ``gather_samples`` against plain PyTorch, on detection records and many narrow rows."""
+"""Times ``gather_samples`` against plain PyTorch, on detection and classification outputs."""
 
 from __future__ import annotations
 
@@ -116,7 +116,7 @@ def gather_columns(outputs: list[Record], dst: int | None) -> Record | None:
 
 
 def measure_rows(dst: int | None) -> Times:
-    """Time each way of gathering the narrow rows on this rank."""
+    """Time each way of gathering the classification outputs on this rank."""
     outputs = classify()
     ids = [output["id"] for output in outputs]
     baseline = partial(gather_columns, outputs, dst)
@@ -130,7 +130,7 @@ def measure_rows(dst: int | None) -> Times:
 
 
 def measure_memory(dst: int | None) -> float:
-    """Return the peak memory that the first call on the narrow rows adds on this rank, in MiB."""
+    """Return the extra peak memory, in MiB, when first gathering the classification outputs."""
     outputs = classify()
     ids = [output["id"] for output in outputs]
     exchange = Exchange(Ring, RawDDPAdapter())
@@ -152,7 +152,7 @@ def time_calls(calls: dict[str, Callable[[], Any]]) -> Times:
 
 
 def report() -> str:
-    """Run the jobs on two ranks, and return the timing table and the narrow rows' memory use."""
+    """Run the jobs on two ranks, and return the timing table and a summary of memory usage."""
     results = {}
     for form in ("ids", "loader"):
         title = f"{IMAGES:,} records with up to {MAX_BOXES} boxes, `{form}=`"

@@ -143,8 +143,8 @@ def measure_trainer(transport: str) -> dict[str, Times]:
 
 def measure_policies() -> dict[str, Times]:
     """Time the small step under Linux's default scheduling policy and under ``SCHED_BATCH``."""
-    # The library's threads start later, so they aren't in this list and keep the policy it sets for
-    # them.
+    # The library's threads start later, so they aren't in this list and we never change their
+    # scheduling policy.
     threads = [int(path.name) for path in Path("/proc/self/task").iterdir()]
 
     def train_under(policy: int, name: str) -> HandWrittenModel:

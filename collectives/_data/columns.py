@@ -123,7 +123,11 @@ class Columns:
         return max(lengths.values(), default=0)
 
     def skeleton(self) -> Any:
-        """Return a plain-data version of the template to send, or ``None`` if we can't."""
+        """Return the template's structure without its data, so we can send it to other ranks.
+
+        Return ``None`` if the structure can't be sent, e.g. if it uses containers other than dicts
+        and tuples.
+        """
         for spec in self.specs.values():
             if spec.kind == "container" and spec.dtype not in ("dict", "tuple"):
                 return None
@@ -144,7 +148,7 @@ class Columns:
     def _read_field(
         self, leaf: Any, name: str, path: str, *, is_batch: bool
     ) -> tuple[FieldSpec, Column]:
-        """Return a field's spec and rows. Each layout is only validated once."""
+        """Return a field's spec and rows, skipping validation for layouts we've seen before."""
         layout = None
         if is_batch and type(leaf) is Tensor and not leaf.is_nested:
             layout = (path, leaf.shape, leaf.dtype, leaf.device, leaf.layout)
@@ -161,7 +165,7 @@ class Columns:
         return spec, rows
 
     def _select_unchecked(self, items: list[Any]) -> list[Any]:
-        """Return the items whose layout is ``None`` or hasn't been seen before."""
+        """Return the items that still need validation: those with a new or unknown layout."""
         selected = []
         for item in items:
             layout = record_layout(item)

@@ -196,8 +196,8 @@ class _EvenSteps:
     @disable_compile
     def __iter__(self) -> Iterator[Any]:
         if self._num_steps is None:
-            # Pair up with a len() call on the other ranks, e.g. from a progress bar that only some
-            # ranks display.
+            # Other ranks may have already called len(), which is a collective, e.g. for a progress
+            # bar that only some ranks display. Make the matching call here.
             self._agree_on_length()
         self._num_steps = self._agree_on_length()
         batches = self._start_loader()

@@ -445,7 +445,10 @@ def _compare_duplicates(
 def _report_differences(
     differences: dict[int, str], selection: RowSelection, exchange: Exchange
 ) -> None:
-    """Raise or warn on all ranks if a duplicate differs. ``differences`` maps indices to paths."""
+    """Raise an error or warn on all ranks if any duplicate doesn't match its first row.
+
+    ``differences`` maps each mismatched duplicate's index to the path of a field that differs.
+    """
     count = exchange.all_reduce(len(differences))
     if count == 0:
         return
@@ -515,7 +518,10 @@ def _gather_list(local_rows: list[Any], exchange: Exchange, dst: int | None) -> 
 def _gather_packed(
     tensors: list[Tensor], trees: list[IncomingTree], exchange: Exchange, dst: int | None
 ) -> Iterator[Tensor]:
-    """Return every tree's tensors in order, using one gather per device and dtype."""
+    """Gather the tensors for the incoming pytrees, using one gather per device and dtype.
+
+    The tensors are returned in the order they appear in ``trees``.
+    """
     local_tensors = defaultdict(list)
     for x in tensors:
         local_tensors[x.is_cpu, str(x.dtype)].append(x.flatten())

@@ -39,19 +39,22 @@ _DISTRIBUTED_SAMPLER_WRAPPERS = ("DistributedSamplerWrapper", "UnrepeatedDistrib
 def find_indices(
     outputs: Sequence[Any], loader: Any, adapter: Adapter
 ) -> tuple[list[int | list[int]], DistributedSampler[Any] | None]:
-    """Return each step's index or indices, and the ``DistributedSampler`` if there is one.
+    """Return each batch's dataset indices, and the ``DistributedSampler`` if there is one.
+
+    With ``batch_size=None``, each entry is a single index instead of a list.
 
     Raises:
-        SampleError: If we can't be sure that these are the steps that produced ``outputs``.
+        SampleError: If we can't be sure that these indices correspond to ``outputs``.
     """
     sampler = _find_sampler(loader)
     distributed = _check_sampler(sampler)
-    # We can only tell when the pass started and where it stopped if the framework runs the loop.
+    # Unless the framework runs the loop, we can't tell when iteration over the loader started or
+    # how many batches were read.
     scheduled = adapter.count_batches(loader)
 
     if distributed is not None and distributed.shuffle and scheduled is None:
-        # Fabric's wrapper advances the epoch on every pass. Always reject it, rather than accepting
-        # the first pass and failing on the second.
+        # Fabric's loader wrapper advances the sampler's epoch every time it's iterated. Always
+        # reject these loaders, rather than working the first time and failing the second.
         inner = inspect.unwrap(loader)
         is_from_fabric = unwrap_lightning_data(inner) is not inner
         # A Trainer starts its training loader's workers before calling set_epoch, so even epoch 0
@@ -80,7 +83,8 @@ def describe_dataset(dataset: Any) -> str:
 def unwrap_lightning_data(wrapper: Any) -> Any:
     """Unwrap a loader or sampler from one of Lightning's order-preserving wrappers.
 
-    Any other object is returned unchanged, as is a wrapper whose attribute Lightning has renamed.
+    Any other object is returned unchanged. If Lightning renames the private attribute that we read,
+    the wrapper is also returned unchanged.
     """
     attributes = {  # private Lightning API
         "_FabricDataLoader": "_dataloader",

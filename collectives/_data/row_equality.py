@@ -59,8 +59,9 @@ def _match_item(x: Any, y: Any) -> bool:
         case Tensor(), Tensor():
             return x.shape == y.shape and x.dtype == y.dtype and all(match_rows(x[None], y[None]))
         case float(), float() if x != y:
-            # A float from a float32 tensor's item() only has float32 precision, but others (e.g.
-            # timestamps) need every digit. So only compare in float32 if it's lossless.
+            # A Python float that came from a float32 tensor only has float32 precision, but for
+            # other floats (e.g. timestamps) every digit matters. So only use the float32 tolerance
+            # if both values are exactly representable in float32.
             pair = torch.tensor([x, y], dtype=torch.float64, device="cpu")
             if pair.float().tolist() == [x, y]:
                 pair = pair.float()

@@ -23,10 +23,11 @@ T = TypeVar("T")
 
 
 class ReplicatedSampler(DistributedSampler[T]):
-    """A ``DistributedSampler`` where multiple ranks share a ``rank`` to load the same samples.
+    """A ``DistributedSampler`` that gives the same samples to multiple processes.
 
-    With PyTorch's own class, ranks that share a ``rank`` could just as well have different
-    datasets.
+    Those processes all pass the same ``rank`` argument. This subclass tells ``gather_samples`` that
+    they load the same samples. With a plain ``DistributedSampler``, they might be loading different
+    datasets instead.
     """
 
 
@@ -111,7 +112,7 @@ def distributed_sampler(
 
 
 def find_replicas(exchange: Exchange, replicate: Axis | Sequence[Axis], operation: str) -> Group:
-    """Return the data-parallel group: this rank's counterparts, which load different samples.
+    """Return this rank's data-parallel group, in which every rank loads different samples.
 
     Args:
         exchange: An Exchange over a Ring or a Mesh.

@@ -183,7 +183,11 @@ def check_local_copies(
 
 
 def check_number_of_tensors(where: Ranked, plan: Plan, routes: Iterable[Route]) -> None:
-    """Raise an ArgumentError if there are too many tensors for the envelope's per-tensor bits."""
+    """Raise an ArgumentError if a call exchanges too many tensors with a single peer.
+
+    In grad mode, the envelope uses one bit per tensor, and it only has room for ``MAX_GRADIENTS``
+    of them.
+    """
     most = 0
     for route in routes:
         most = max(most, len(route.outgoing.indices), len(route.incoming.indices))
@@ -224,7 +228,8 @@ def check_fill(where: Ranked, plan: Plan, specs: Sequence[Spec], fill: object) -
 def _can_represent(dtype: torch.dtype, number: complex) -> bool:
     try:
         with disable_dispatch_modes():  # Under FakeTensorMode, we'd cache the wrong result.
-            # PyTorch checks overflow differently for multi-element tensors, so try both kinds.
+            # PyTorch checks for overflow differently in scalar and multi-element tensors, so try
+            # both.
             torch.full((2,), number, dtype=dtype, device="cpu")
             stored = torch.full((), number, dtype=dtype, device="cpu").item()
     except (RuntimeError, TypeError, OverflowError):

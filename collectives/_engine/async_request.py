@@ -34,7 +34,10 @@ def start(
     bits: Mapping[int, int] | None = None,
     forward: Label | None = None,
 ) -> AsyncRequest:
-    """Like ``request.run``, but defer the last stage until :meth:`AsyncRequest.wait`."""
+    """Start an exchange like ``request.run``, but return without waiting for the payload.
+
+    Call :meth:`AsyncRequest.wait` to get the results.
+    """
     call.communicator.claim_for_this_thread()
     with exchange_scope(call, "post"):
         request = AsyncRequest(call, tensors, fill, bits, forward)
@@ -64,7 +67,7 @@ class AsyncRequest(Request):
         self._has_failed = False
 
     def resume(self, stage: Callable[[], None]) -> None:
-        """Run a stage. The time since the previous stage does not count toward the timeout."""
+        """Run the request's next stage. Time between stages doesn't count toward the timeout."""
         progress = self._call.communicator.progress
         self.handshake.extend_deadline(time.monotonic() - self._paused_at)
         try:

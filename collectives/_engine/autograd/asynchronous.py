@@ -111,14 +111,15 @@ def _start_recorded(
     is_chained = call.endpoint.settings.is_chained
     if not grad_flags.has_sends:
         allow_backward(call)
-    # Use no_grad rather than detach(), which would hide whether an input needs a snapshot.
+    # Use no_grad rather than detach(). The engine has to see the original inputs to decide whether
+    # to copy them before sending (see needs_snapshot).
     with torch.no_grad():
         request = async_request.start(call, tensors, fill=fill, bits=grad_flags.bits)
     started = _StartedExchange(call, grad_flags, request, tensors)
     inputs = prepare_inputs(communicator, tensors)[0] if is_chained else tensors
     start_output = _Start.apply(started, *inputs)  # type: ignore[no-untyped-call]
-    # An activation checkpoint has to rerun the start on all ranks, even if the wait is outside the
-    # checkpoint.
+    # If the exchange starts inside an activation checkpoint, all ranks have to start it again
+    # during recomputation, even if they wait for it outside the checkpoint.
     record_no_grad_exchange(call.endpoint, call.device)
     unwaited = _Unwaited(started)
     stream = current_stream(call.device)
@@ -138,10 +139,10 @@ def _start_recorded(
             Backward(call, started.label, grad_flags, flow, tensors, results),
             results,
         )
-        # Only the wait goes on the token chain, because a backward pass may run between the start
-        # and the wait. If a collective is waited for after a join, even the wait stays off the
-        # chain. A lone rank might be reading the result (e.g. a sum), so the backward exchange
-        # should only run if a loss depends on that result.
+        # Only the _Wait node goes on the token chain, because a backward pass may run between
+        # starting the exchange and waiting for it. If the user waits for a collective after calling
+        # join, _Wait stays off the chain too. Only one rank might be reading the result (e.g. a
+        # sum), so the backward exchange should only run if a loss depends on that result.
         is_late = unwaited.is_joined and call.plan.collective
         start = prepare_inputs(communicator, [start_output])[0] if is_late else [start_output]
         is_on_chain = is_chained and not is_late
@@ -235,7 +236,7 @@ class _Wait(torch.autograd.Function):
 
 
 class _Unwaited:
-    """Stands in for an async exchange's wait if ``join`` is called before it.
+    """Stands in for the :class:`_Wait` node if ``join`` is called before the exchange's wait.
 
     Any peer that did wait will run the backward exchange, even if it only wanted to log the result,
     so this rank has to run it as well. We do that even if the user dropped the handle, because the
@@ -251,7 +252,8 @@ class _Unwaited:
         self.call = call = started.call
         self._started = started
         self._others: dict[int, Recordable] = {}
-        # This needs envelopes. Without them, we couldn't tell a None gradient from a lost one.
+        # We can only add a stand-in node if the exchange uses envelopes. Without them, we couldn't
+        # tell a None gradient from a lost one.
         if call.endpoint.settings.is_chained and call.has_envelopes and not inside_backward():
             self._others = call.communicator.order.open_chain().unwaited
             # The previous exchange has been verified by now. If it turned out to have no backward,
