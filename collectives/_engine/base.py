@@ -49,7 +49,11 @@ class ExchangeBase(Generic[TopologyT_co]):
         return self._endpoint.topology  # type: ignore[return-value]  # Binding has set the topology.
 
     def _read_ranks(self) -> Communicator | Context:
-        """Return an object with the rank and size, tracking user code that reads them too early."""
+        """Return an object that has the rank and size.
+
+        If there's no process group yet, we record which line of user code asked, since the values
+        will be out of date if a group is created later.
+        """
         if torch.compiler.is_dynamo_compiling():
             return self._endpoint.communicator
         if get_worker_info() is not None:  # DataLoader workers can't bind to the process group.

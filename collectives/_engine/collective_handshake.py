@@ -19,7 +19,10 @@ if TYPE_CHECKING:
 
 
 def verify_collective(call: Call, handshake: Handshake, local_bits: Mapping[int, int]) -> None:
-    """Exchange envelopes with a few peers at a time until the bits from all ranks are merged.
+    """Check that all ranks are in the same collective, and merge their gradient bits.
+
+    Each round exchanges envelopes with only a few peers. The bits record which tensors require grad
+    or, in backward, which gradients are ``None``.
 
     Raises:
         ExchangeMismatch: The calls, sizes or grad modes differ across ranks.

@@ -81,7 +81,7 @@ class Handshake:
     def send(
         self, routes: Iterable[Route], bits: Mapping[int, int], inputs: Sequence[Tensor] = ()
     ) -> None:
-        """Send an envelope on each route, containing that peer's bits and any inline inputs."""
+        """Send each route's peer an envelope with its gradient ``bits`` and any inline inputs."""
         label = self.label
         connection = self._call.communicator.connection
         last_sent = connection.progress.last_sent
@@ -165,7 +165,7 @@ class Handshake:
         )
 
     def merge_bits(self, bits: int) -> None:
-        """Replace the per-peer bits with a single entry containing the bits from all ranks."""
+        """Replace each peer's gradient bits with a single entry that combines all ranks' bits."""
         any_peer = next(iter(self.received_bits))
         self.received_bits = {any_peer: bits}
 
@@ -197,7 +197,11 @@ def _label_backward(call: Call, forward: Label) -> Label:
 
 
 def _pass_kind_in_backward(call: Call) -> int:
-    """Return ``REPEATED`` for an activation checkpoint's rerun, so it can't match a new call."""
+    """Return how to tag the envelopes of an exchange that runs during a backward pass.
+
+    An exchange that's rerun by an activation checkpoint is tagged ``REPEATED``, so it can't be
+    matched with a new call on another rank. All other exchanges are tagged ``NO_FORWARD``.
+    """
     if call.is_backward:
         return NO_FORWARD
     # A forward exchange during a backward pass must come from either an activation checkpoint or a

@@ -85,8 +85,8 @@ class Payloads:
         routing = self._call.routing
         self._has_posted = True
         if routing.device_links <= connection.device_links:
-            # Wait for the new messages first, because peers on the same node are blocked until this
-            # rank handles them.
+            # Put the new handles at the front, so that wait() gets to them first. Peers on the same
+            # node are blocked until this rank processes these messages.
             self.works[:0] = post()
         else:
             links = routing.device_links

@@ -152,8 +152,9 @@ def route_native_collective(
         bytes_sent=sum(spec.nbytes for spec in sent),
         bytes_received=sum(spec.nbytes for spec in expected),
     )
-    # Uneven chunks use a different algorithm, and empty tensors don't open any connections, so each
-    # of these cases counts as a separate link.
+    # Track which variants of the collective have already made NCCL connect. Uneven chunks use a
+    # different algorithm and empty tensors don't open any connections, so each variant counts as a
+    # separate link.
     algorithm = (native, plan.ranks, has_splits, volume.bytes_received > 0)
     only_sends = native.name == "reduce" and any(send.peer != rank for send in plan.sends)
     return Routing(

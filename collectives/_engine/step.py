@@ -16,13 +16,15 @@ T = TypeVar("T")
 
 
 class StepState:
-    """The position in the training loop, which ranks compare, and the loop's observers.
+    """Stores the current training step, plus the profiler and callback that observe the loop.
+
+    Ranks compare their steps to check that they're in sync.
 
     Attributes:
         numbers: The numbers most recently passed to ``mark_step``.
         iteration: The current iteration of the most recent unfinished ``even_steps`` loop.
-        backward_of: During a hand-written backward, the sequence numbers as of the end of its
-            forward.
+        backward_of: During a hand-written backward, the sequence number for each peer at the end of
+            the corresponding forward call.
         profiler: The framework's profiler, which exchanges are reported to.
     """
 
@@ -34,7 +36,7 @@ class StepState:
         self._loss_observer: Callable[[Tensor], None] | None = None
 
     def set_numbers(self, numbers: tuple[int, ...]) -> None:
-        """Label subsequent exchanges with these numbers."""
+        """Label subsequent exchanges with the step numbers that were passed to ``mark_step``."""
         self.numbers = numbers
 
     def iterate(self, batches: Iterator[T]) -> Iterator[T]:

@@ -442,7 +442,10 @@ class StatusProbe:
         )
 
     def _wait_for_straggler(self, wait: Wait) -> Straggler:
-        """Return the straggler. This only has to wait for a reply if the timeout was very short."""
+        """Return the straggler behind a timed-out wait, waiting for a status reply if necessary.
+
+        The reply has normally arrived already, unless the exchange's timeout was very short.
+        """
         peer = wait.peer
         assert peer is not None
         while True:
@@ -579,7 +582,7 @@ def _first_warning_delay(straggler: Straggler) -> float:
 
 
 def _hint(wait: Wait, straggler: Straggler) -> str:
-    """Return the hint for a warning or timeout error, in case the straggler isn't just slow."""
+    """Suggest what to check if the straggler isn't just slow, for a warning or timeout error."""
     if straggler.state == "unreachable":
         return (
             f"Check whether the host of rank {straggler.rank} is up, and whether the host of rank"
@@ -595,7 +598,8 @@ def _hint(wait: Wait, straggler: Straggler) -> str:
     label = wait.label
     hint = hint_for_missing_rank(label.description, label.position)
     if label.description.is_backward:
-        # Unless the peer exited, it could equally be stuck somewhere before its backward pass.
+        # If the peer is still running, it may not have skipped this backward exchange at all. It
+        # could be stuck somewhere before its backward pass.
         stuck = "Check whether that rank is blocked in a call that only some ranks make."
         # List the more likely cause first. If there are unjoined exchanges, it's a missing join().
         hint = f"{hint} {stuck}" if label.position.unjoined else f"{stuck} {hint}"

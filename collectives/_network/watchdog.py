@@ -152,7 +152,7 @@ class Watchdog:
     # ---- called by other threads -----------------------------------------------------------------
 
     def record_probe(self) -> None:
-        """Record that a stalled peer probed this rank, so it starts helping to detect deadlocks."""
+        """Record a status probe from a stalled peer, which turns on deadlock detection here."""
         self._was_probed = True
 
     def share(self, cause: Cause) -> Cause:
@@ -195,7 +195,10 @@ class Watchdog:
         return None if status is None else status.exit_reason
 
     def count_warning(self, kind: str) -> int | None:
-        """Increment and return the count of ranks with this warning, or ``None`` if that fails."""
+        """Count this rank as one that wants to log a ``kind`` warning, and return the total.
+
+        Returns ``None`` if the counter in the store can't be updated.
+        """
         return self.health.attempt(partial(self._add, f"warned/{kind}", 1))
 
     # ---- the watchdog thread ---------------------------------------------------------------------
@@ -242,7 +245,9 @@ class Watchdog:
         return cause or self._find_cycle(status)
 
     def _blocked_rank(self, key_prefix: str) -> PublishedStatus | None:
-        """Return the rank asking for confirmation, if it's waiting on a message we haven't sent.
+        """Return a rank that asked whether we're blocking it, but only if we really are.
+
+        We're blocking it if it's waiting for a message that we haven't sent yet.
 
         Args:
             key_prefix: Which kind of request to look for, either "left" or "cycle".
@@ -267,8 +272,8 @@ class Watchdog:
         """Account for waits on device streams, which are invisible to the host.
 
         A rank that's waiting for an envelope hasn't posted its payloads yet, so it notifies the
-        affected peers. Those peers then count as waiting, since they may be blocked in a device
-        sync.
+        peers that expect those payloads. If one of those peers has already posted its side, we
+        treat it as waiting, since it may be blocked synchronizing with its device.
         """
         if wait is None or wait.peer is None:
             return self._add_stream_wait(status)
@@ -299,7 +304,11 @@ class Watchdog:
     # ---- ranks that have exited ------------------------------------------------------------------
 
     def _find_waiter_after_exit(self, status: Status) -> Cause | None:
-        """Return a cause if a rank is waiting for us after we exited or closed that Exchange."""
+        """Return a failure cause if a rank is waiting for an exchange that we'll never run.
+
+        That happens if this rank has exited, or has closed the Exchange that the other rank is
+        using.
+        """
         if not (status.exit_reason or status.has_closed):
             return None
         blocked = self._blocked_rank("left")
@@ -336,7 +345,11 @@ class Watchdog:
     # ---- cycles ----------------------------------------------------------------------------------
 
     def _confirm_cycle(self, status: Status) -> Status:
-        """Return the status, with ``blocks`` set if we block a rank that wants confirmation."""
+        """Return the status, with ``blocks`` set if we can confirm a wait in a suspected deadlock.
+
+        Another rank requests this through the store. We confirm the wait if it's for a message that
+        this rank hasn't sent yet.
+        """
         blocked = self._blocked_rank("cycle")
         if blocked is None:
             return status

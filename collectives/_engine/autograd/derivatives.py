@@ -59,7 +59,11 @@ def zeros_for_none_grads(
 
 
 def check_not_vectorized(call: Call, values: Sequence[Tensor | None]) -> None:
-    """Reject dense gradients or tangents batched by ``torch.autograd``, which has no vmap rules."""
+    """Raise an error for dense gradients or tangents that ``torch.autograd`` has batched.
+
+    It batches them for ``vectorize=True`` and ``is_grads_batched=True``. Unlike ``torch.func``, it
+    doesn't support custom vmap rules.
+    """
     if not have_storage([x for x in values if x is not None]) and not transforms_active():
         raise rank_error(
             call.communicator,

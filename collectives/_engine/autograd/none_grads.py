@@ -45,20 +45,21 @@ def propagate_none_grads(ctx: Any) -> None:
         for node, _ in stack.pop().next_functions:
             if node is None or _VISITED in node.metadata:
                 continue
-            # Storing the edges has the same effect as autograd_graph.protect and saves a second
-            # walk.
+            # Mark the node as visited by storing its edges. Like autograd_graph.protect, this keeps
+            # a deep graph from overflowing the stack when it's freed, and it saves us a second
+            # traversal.
             node.metadata[_VISITED] = node.next_functions
             if is_sparse_embedding_node(node):
                 # Skip sparse embeddings. They're never sharded, and SparseAdam rejects dense zeros.
                 continue
             stack.append(node)
-            # Only let None through hook nodes. Other custom Functions still get zeros, because
-            # their backward may communicate.
+            # Pass None through the identity nodes that FSDP2 and module backward hooks insert.
+            # Other custom Functions still get zeros, because their backward may communicate.
             if is_hook_node(node):
                 node.set_materialize_grads(False)
             elif is_to_local_node(node):
-                # Create the zeros here, because DTensor's other Functions fail on plain zero
-                # tensors.
+                # Turn None into zeros at DTensor.to_local's node, which wraps them in a DTensor.
+                # DTensor's other Functions would fail if they were given plain zero tensors.
                 node.set_materialize_grads(True)
             leaf = getattr(node, "variable", None)
             if isinstance(leaf, torch.nn.Parameter) and is_sharded_parameter(leaf):

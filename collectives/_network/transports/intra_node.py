@@ -434,7 +434,7 @@ if sys.platform != "win32":
 
 
 def node_identity() -> str:
-    """Return an ID shared by ranks that can :func:`connect`, or "" if this path is unavailable.
+    """Return an ID shared by ranks that can :func:`connect`, or "" if this process can't.
 
     The ID covers the running kernel, the user, and the network, user and PID namespaces.
     """
@@ -526,7 +526,7 @@ class _Connector:
         self.connections: dict[int, _PeerSocket] = {}
 
     def all_gather(self, name: str, step: Callable[[], object], kind: type) -> dict[int, Any]:
-        """Run a step and gather its result, of type ``kind``, from every rank.
+        """Call ``step``, and gather its return value (of type ``kind``) from every rank.
 
         Raises:
             ConnectionRefusedError: The step failed on some rank.
@@ -553,7 +553,8 @@ class _Connector:
         listen = partial(self.listen, stack)
         self._endpoints = self.all_gather("listen", listen, _ProcessClaim)
         for rank, endpoint in self._endpoints.items():
-            # An arbitrary name could point us at some other program that this user is running.
+            # The token becomes a socket name. Validate it, or a forged one could make us connect to
+            # some other program that this user is running.
             is_valid = _TOKEN.fullmatch(endpoint.token) and endpoint.pid > 0
             if not is_valid:
                 what = describe_key(f"listen/{rank}", self._rank)
@@ -621,7 +622,9 @@ class _Connector:
         self._add(rank, pid, sock)
 
     def _receive_greeting(self, sock: socket.socket, pid: int, candidates: list[int]) -> int:
-        """Identify which candidate rank process ``pid`` is, and record its token's address.
+        """Read the greeting from process ``pid``, and return which of the ``candidates`` it is.
+
+        This also records the memory address where that process stores its token.
 
         Raises:
             OSError: The process isn't one of the candidates, or it didn't send anything.

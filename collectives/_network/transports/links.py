@@ -113,7 +113,7 @@ class Links:
     # ---- forwarded causes ------------------------------------------------------------------------
 
     def forward_cause(self, data: bytes) -> None:
-        """Send a cause to the peers that may still need it. Call this at most once."""
+        """Forward a failure's cause to the peers that may not have it yet. Call this only once."""
         with self.lock:
             for peer, channel in self._causes.channels.items():
                 if peer not in self._notified:

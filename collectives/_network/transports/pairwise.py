@@ -71,7 +71,7 @@ class _Directory(NamedTuple):
 
 
 class _Message(NamedTuple):
-    """A key that gloo set on rank ``sender``. The value is hex-encoded."""
+    """A store key and its hex-encoded value, which gloo set on rank ``sender``."""
 
     token: str
     sender: int
@@ -211,7 +211,7 @@ class PairwiseBackend:
             raise PeerLost(text) from error
 
     def _share_ports(self, store: Store, deadline: float) -> _Directory:
-        """Gather the ports on rank 0, which publishes them, compressed to a few bytes per rank."""
+        """Send our port to rank 0, which publishes all the ports using a few bytes per rank."""
         records.write_record(store, f"port/{self._rank}", self._local_address)
         if self._rank == 0:
             keys = [f"port/{rank}" for rank in range(self._size)]

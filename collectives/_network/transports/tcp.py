@@ -128,7 +128,8 @@ class TcpBackend:
             selector.register(pair.socket, selectors.EVENT_READ, pair)
         selector.register(self._wake_reader, selectors.EVENT_READ)
         while open_pairs:
-            # Read the flag first, so that an exit message posted before closing still gets written.
+            # Read _is_closing before writing, so that we still write an exit message that was
+            # posted just before the backend was closed.
             is_closing = self._is_closing
             for pair in open_pairs:
                 pair.write()
