@@ -142,7 +142,8 @@ def transpose_sizes(
     """
     exchange._endpoint.communicator.check_ready()
     size = len(group.ranks)
-    # On every rank along the way, a row's index encodes the offset from source to destination.
+    # Order the rows by the offset from their source rank to their destination rank. A row keeps
+    # this index on every rank that relays it.
     offsets = np.arange(size) - size // 2
     destinations = (group.position + offsets) % size
     table = np.array(columns, dtype=np.int64).T[destinations]
@@ -297,7 +298,10 @@ def reject_metadata(
     problem: str,
     hint: str = "check that all ranks run the same version of this library",
 ) -> CollectivesError:
-    """Make the peers fail too, since they'd otherwise keep sending. Return the error to raise."""
+    """Report invalid metadata to the peers, and return the error for this rank to raise.
+
+    The report makes the peers fail too. Otherwise, they'd keep sending to this rank.
+    """
     error = rank_error(exchange, operation, problem, hint, kind=ExchangeError)
     exchange._endpoint.communicator.connection.report_exit(
         f"raised ExchangeError: {error}", outcome="failed"

@@ -90,7 +90,7 @@ class Primitives:
             self.on_device_backend
             and len(leaf_indices) > 0
             and self.size > 1
-            # vmap would prepend a dimension.
+            # Native collectives split along dim 0, but vmap would prepend a batch dimension.
             and (is_compiling or not transforms_active())
         )
 
@@ -126,10 +126,12 @@ class Primitives:
     ) -> WaitFn[Chunks]:
         """Send ``chunks[i]`` to group rank i, and return the leaves received from each rank.
 
-        The local chunk may be returned without a copy, so the caller must concatenate or reduce it.
-        If the chunks were split from one tensor (``are_split``), its gradient can skip the copy as
-        well, because the split's backward concatenates. That isn't safe for replicated chunks: if
-        every peer's gradient is ``None``, their backward would pass the alias straight through.
+        The chunk that this rank sends to itself may be returned as an alias of the input, so the
+        caller must copy it by concatenating or reducing the results. If the chunks were split from
+        one tensor (``are_split``), the local chunk's gradient can also be an alias, because the
+        split's backward copies it when concatenating. That isn't safe if the chunks are replicas of
+        one tensor. If every peer's gradient were ``None``, there would be nothing to add to the
+        aliased gradient, so it would never be copied.
         """
         outgoing = list(enumerate(chunks))
         incoming = list(enumerate(expected))
@@ -161,8 +163,8 @@ class Primitives:
     def from_root(self, root: int, chunks: Chunks) -> Leaves:
         """Send ``chunks[i]`` from ``root`` to group rank i, and return this rank's chunk."""
         local = chunks[self.position]
-        # Other ranks make a dummy send, which keeps their placeholder in the graph for DDP and
-        # FSDP.
+        # Non-root ranks send their placeholder tensors to no one. This dummy send keeps the
+        # placeholders in the autograd graph, where DDP and FSDP can see them.
         outgoing: Sequence[tuple[int | None, Leaves]] = [(None, local)]
         if self.position == root:
             outgoing = list(enumerate(chunks))

@@ -72,7 +72,10 @@ class Checksum:
 
 
 def head_sum(sums: int) -> int:
-    """Return the head's sum. After the last round, this is the total across all ranks."""
+    """Extract the sum over the head (see the module docstring) from a packed pair of sums.
+
+    After the last round, this is the total across all ranks.
+    """
     return sums % PRIME
 
 

@@ -103,7 +103,8 @@ def compare_evaluation_batches(batch: object, selection: Selection, exchange: Ex
 def _batch_checksum(batch: object, selection: Selection) -> int:
     """Return a batch's checksum, or 0 if we can't read enough of it to check ``samples=``."""
     sums = [_checksum(leaf) for leaf in leaves(batch) if leaf is not None]
-    # Batches that look equal could still differ in a value that we can't read.
+    # A checksum of 0 marks a value that we can't read. One readable value can prove that batches
+    # differ, but proving that they're equal requires reading all of them.
     is_comparable = any(sums) if selection.samples == "same" else bool(sums) and all(sums)
     return zlib.crc32(repr(sums).encode()) if is_comparable else 0
 

@@ -144,7 +144,10 @@ def write_file(checkpoint: Checkpoint, path: Path) -> None:
 
 
 def agree_on_path(exchange: Exchange, path: Path) -> str:
-    """Use rank 0's path if it exists here, since file names may include a per-rank metric."""
+    """Return rank 0's path if this rank can see that file, and ``path`` otherwise.
+
+    Ranks may pass different paths, because a file name can include a per-rank metric.
+    """
     first: str = gather_json(exchange, CallKey("load_checkpoint"), str(path), PathText)[0]
     filesystem, plain_path = url_to_fs(first)
     if not filesystem.exists(plain_path):
@@ -170,7 +173,7 @@ def gather_full_checkpoint(
     """Assemble the full model's checkpoint on rank 0. All ranks must call this.
 
     The other ranks first describe what they're going to send, so that rank 0 can allocate the
-    result. Rank 0 then receives their tensors into it one at a time.
+    result. Rank 0 then receives their tensors one at a time, directly into the result.
     """
     together = partial(run_on_all_ranks, exchange, _SAVE, kind=CheckpointError)
     contribution = _Contribution(resharder, checkpoint, scopes)
@@ -217,7 +220,10 @@ class _Contribution:
                 self._checkpoint[key] = dict(value)
 
     def summarize(self) -> list[str]:
-        """Summarize rank 0's checkpoint, with one line per entry, dict and remaining value."""
+        """Summarize rank 0's checkpoint, so that other ranks can skip what it already has.
+
+        There's one line for each entry, each nested dict, and each remaining top-level value.
+        """
         lines = []
 
         def remove(at: Location, _name: str, value: Any) -> Any:
@@ -231,8 +237,9 @@ class _Contribution:
     def _describe(self, at: Location, value: Any) -> str:
         """Identify an entry by its location.
 
-        Under a checkpoint key we don't recognize, we also hash the value, because even a shared
-        tensor's entry could differ across ranks there.
+        If the entry is under a top-level checkpoint key that we don't recognize, we also hash its
+        value. Data under an unknown key could differ across ranks even if it's stored under a
+        shared tensor's name.
         """
         return repr(at) if at[0] in self._scopes else _digest(repr(at), _serialize(value))
 
@@ -289,7 +296,10 @@ def _find_dicts(tree: object, at: Location) -> Iterator[Location]:
 
 
 def _is_large(x: object) -> bool:
-    """Return whether a value is sent separately rather than inside the outline."""
+    """Return whether ``x`` is a tensor whose data is sent to rank 0 separately.
+
+    All other values are serialized together in the first message, which describes the checkpoint.
+    """
     is_plain = type(x) in (Tensor, torch.nn.Parameter)
     return is_plain and x.layout is torch.strided and x.dim() > 0 and not x.is_quantized  # type: ignore[attr-defined]
 

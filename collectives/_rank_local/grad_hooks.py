@@ -222,7 +222,7 @@ class GradHooks:
         self._step.has_run_forward = True
 
     def start_step(self, *, is_accumulating: bool) -> None:
-        """Record a DDP forward pass in grad mode. All ranks run these together."""
+        """Record a DDP forward pass in grad mode. All ranks run DDP's forward together."""
         self._step.is_accumulating = is_accumulating
         if not is_accumulating:
             self._step_count += 1
@@ -246,7 +246,7 @@ class GradHooks:
             after_backward(self._finish_outermost)
 
     def _finish_outermost(self) -> None:
-        """Finish now if the outermost backward pass just ended, and reschedule otherwise.
+        """Call :meth:`finish_backward` once the outermost backward pass has ended.
 
         Reentrant activation checkpointing runs a nested backward pass inside a single autograd node
         of the outer pass. If a nested pass just ended, we hook the next autograd node so that it
@@ -268,7 +268,11 @@ class GradHooks:
         handle = following[0].register_prehook(queue)
 
     def _finish_all_that_are_due(self) -> None:
-        """Finish the models in a fixed order, since gradient order can differ across ranks."""
+        """Call :meth:`finish_backward` for every model that's waiting for it.
+
+        We use a fixed order, because gradients may reach the models in a different order on each
+        rank.
+        """
         for reference in self._hooks_with_replicas:
             hooks = reference()
             if hooks is not None and hooks._step.is_due:
@@ -421,7 +425,10 @@ def warn_if_drifted(selection: Selection, exchange: Exchange) -> None:
 
 
 def _warn_if_placeholder(where: Ranked, loss: Tensor) -> None:
-    """Warn if the first loss looks like a dummy value from a stage or tile with no real loss."""
+    """Warn if this rank's first loss looks like a dummy value.
+
+    For example, a pipeline stage or tile that has no real loss might return zero.
+    """
     if loss.dim() > 0:
         return
     is_placeholder = loss.grad_fn is None or loss.item() == 0

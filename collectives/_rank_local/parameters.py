@@ -153,9 +153,9 @@ def independent_replicas(
     process, you get the first replica and a warning. Use :func:`read_checkpoint` to get all of
     them.
 
-    After an exception, a replica may be one step ahead of the rank that failed. In that case, the
-    checkpoint stores each replica's own weights along with rank 0's step count, and you get a
-    warning.
+    If one rank raises an exception, the other replicas may be one step ahead of it. If you save at
+    that point, the checkpoint stores each replica's own weights along with rank 0's step count, and
+    you get a warning.
 
     Args:
         module: See :func:`rank_local`.

@@ -1,7 +1,8 @@
-"""Defines the metadata that records a state dict's shard, so that no other rank loads it.
+"""Records which shard a state dict contains, so that the wrong rank can't load it by mistake.
 
-It's stored in the state dict's metadata, which ``torch.save`` preserves and ``dict()`` drops.
-Exchanges also drop it (see ``flatten.py``), since sending weights to another rank is deliberate.
+This record is stored in the state dict's metadata, which ``torch.save`` preserves and ``dict()``
+drops. Exchanges also drop the record (see ``flatten.py``), because a user who sends weights to
+another rank intends to load them there.
 """
 
 from __future__ import annotations

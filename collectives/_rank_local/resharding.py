@@ -186,7 +186,8 @@ class Resharder:
         named_groups = []
         for group, saved_group in zip(groups, saved["param_groups"], strict=True):
             group_names = [names[id(x)] for x in group["params"]]
-            # Match integer keys and renamed parameters by position.
+            # If a saved key is an integer or a name that the model no longer has, match it to a
+            # parameter by position.
             keys = dict.fromkeys(saved_group["params"])
             unknown = [key for key in keys if key not in known and not str(key).startswith("#")]
             missing = [name for name in group_names if name not in keys]
@@ -227,7 +228,11 @@ class Resharder:
         return {"by_shard": dict(by_shard), "num_shards": self.placement.num_shards}
 
     def _join_slices(self, name: str, by_shard: Mapping[int, Any]) -> Any:
-        """Concatenate tensors that match the slice sizes, and store identical scalars only once."""
+        """Merge the shards' values for a sliced tensor into one checkpoint entry.
+
+        Tensors with the expected slice sizes are concatenated. A scalar that's the same in all
+        shards is only stored once.
+        """
         values = list(by_shard.values())
         first = values[0]
         if all(isinstance(x, dict) and x.keys() == first.keys() for x in values):
@@ -387,8 +392,9 @@ def _merge_orders(orders: list[list[str]]) -> list[str]:
     position = {name: index for index, name in enumerate(merged)}
     if any(names != sorted(names, key=position.__getitem__) for names in orders):
         return [*merged, _UNORDERED]
-    # We know the relative order of two names if a single rank has both of them, or has both of the
-    # sibling modules where their paths diverge.
+    # We know the relative order of two names if some rank has both of them. We also know it if some
+    # rank has both of the modules where their paths diverge, e.g. a.b and a.c for the names
+    # a.b.weight and a.c.bias.
     by_rank = [{path for name in names for path in _paths(name)} for names in orders]
     for pair in itertools.pairwise(merged):
         siblings = pair

@@ -149,7 +149,10 @@ def _name_parameters(
 
 
 def _find_scopes(local_state: RankLocalState, state: Mapping[str, Any]) -> Scopes:
-    """Return the scope of every checkpoint key whose contents we can infer from ``state``."""
+    """Map checkpoint keys to scopes, which translate saved names into the model's names.
+
+    A key is left out if we can't tell from its object in ``state`` what it contains.
+    """
     scopes = {}
     for key, owner in state.items():
         if isinstance(owner, nn.Module):

@@ -105,7 +105,7 @@ class Selection:
         return by_tensor
 
     def find_placement(self, exchange: Exchange) -> ShardPlacement:
-        """Return this rank's placement."""
+        """Return which shard this rank has, and which ranks are its replicas."""
         rank = exchange.rank
         topology = exchange.topology
         if self.axis is None:
@@ -142,7 +142,10 @@ class Selection:
     # ---- checks ----------------------------------------------------------------------------------
 
     def check_ranks(self, exchange: Exchange) -> None:
-        """Check that ranks agree on ``axis`` and ``samples``, and that some rank has each name."""
+        """Check that all ranks passed the same ``axis`` and ``samples``.
+
+        Also check that every pattern in ``names`` matches a tensor on at least one rank.
+        """
         self._check_spans_job(exchange)
         local_report = [self._names_with_tensors(), repr((self.axis, self.samples))]
         kind = tuple[list[str], str]

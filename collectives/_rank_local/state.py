@@ -112,7 +112,10 @@ class RankLocalState:
     # ---- marking ---------------------------------------------------------------------------------
 
     def install(self) -> None:
-        """Attach this state to the module, and let the adapter start a run now or later."""
+        """Attach this state to the module and register it with the adapter.
+
+        The adapter calls :meth:`prepare`, either immediately or when it's ready to run the model.
+        """
         module = self.module
         earlier = find_rank_local_state(module)
         if earlier is not None:
@@ -129,7 +132,7 @@ class RankLocalState:
             module.register_load_state_dict_pre_hook(_before_load_state_dict)
 
     def _take_over_from(self, earlier: RankLocalState) -> None:
-        """Replace the state left by an earlier, identical call on the same module."""
+        """Replace the state from an earlier ``rank_local`` call with the same arguments."""
         previous = earlier.selection
         if previous != self.selection:
             raise ArgumentError(
@@ -137,7 +140,8 @@ class RankLocalState:
                 f" axis={previous.axis!r}, samples={previous.samples!r}; pass all names in one call"
             )
         self.weights = replace(earlier.weights, exchange=self.control_exchange, is_returning=False)
-        # The earlier call's Exchange may still use the old state to look up the module's shard.
+        # The Exchange from the earlier rank_local call may still look up the module's shard through
+        # the old state, so keep the old state up to date.
         earlier.weights = self.weights
         earlier.end_run()
 
@@ -145,7 +149,7 @@ class RankLocalState:
 
     @property
     def is_prepared(self) -> bool:
-        """Whether a run is in progress."""
+        """Whether :meth:`prepare` has been called and :meth:`end_run` hasn't been called since."""
         return self._grad_hooks is not None
 
     @property
@@ -162,10 +166,11 @@ class RankLocalState:
         )
 
     def prepare(self, *, is_final: bool = True) -> None:
-        """Start a run. All ranks must call this before the model is wrapped in DDP.
+        """Set up the model for a run. All ranks must call this before wrapping it in DDP.
 
         Args:
-            is_final: Pass False if the weights might still be initialized before another call.
+            is_final: Pass False if ``prepare`` may be called again and the user might initialize
+                the weights in between. The next call will then still treat the weights as new.
         """
         self.end_run()
         selection = self.selection
@@ -223,12 +228,12 @@ class RankLocalState:
         warn_if_drifted(self.selection, self.control_exchange)
 
     def check_is_full_model(self, operation: str, *, is_own_exchange: bool) -> None:
-        """Raise an error if a module with just one shard calls its Exchange on a single rank.
+        """Raise an error if a module is missing other ranks' shards but runs on a single rank.
 
-        This runs before single-rank operations. Another model might share the Exchange, e.g. one
-        that loaded the full checkpoint, so we look at which modules are running to find the caller.
-        If the operation is on a different Exchange, we only warn, since it may have nothing to do
-        with the shards.
+        This runs before each operation on an Exchange that only has one rank. Another model might
+        share the Exchange, e.g. one that loaded the full checkpoint, so we look at which modules
+        are running to find the caller. If the operation is on a different Exchange, we only warn,
+        since it may have nothing to do with the shards.
         """
         if not is_own_exchange:
             was_shard = self.weights.shard_shapes is not None
@@ -245,8 +250,8 @@ class RankLocalState:
 
     def reject_same_loss(self) -> None:
         """Reject ``same_loss=True`` while training shards that expect the losses to be summed."""
-        # Shards that see different samples can't have the same loss, so in that case the call must
-        # be along a different axis.
+        # Shards that see different samples can't have the same loss. So unless samples="same", the
+        # same_loss=True call must be along a mesh axis other than the one the model is sharded on.
         if (
             self._grad_hooks is None
             or self.selection.samples != "same"
@@ -307,7 +312,7 @@ def _list_states() -> list[RankLocalState]:
 
 @dataclass
 class _ExchangeHistory:
-    """Records, in a copy of an Exchange, whether the original was used by a sharded model."""
+    """Lets a copy of an Exchange remember whether a sharded model used the original."""
 
     was_used_by_shard: bool = False
 
@@ -317,7 +322,7 @@ class _ExchangeHistory:
 
 
 def _check_full_models(exchange: object, operation: str) -> None:
-    """Before a single-rank operation, raise an error if the caller is only one shard of a model."""
+    """Raise an error if a model that's missing shards calls a single-rank Exchange."""
     has_local_state = False
     for local_state in _list_states():
         is_own_exchange = local_state.exchange is exchange
@@ -369,12 +374,15 @@ def _before_forward(module: nn.Module, *arguments: object) -> None:
 
 @assume_constant_result
 def _check_while_compiling(key: str) -> None:
-    """Run the check at trace time instead of tracing it."""
+    """Run ``check_forward`` once at trace time, instead of letting Dynamo trace into it."""
     _states_by_key[key].check_forward()
 
 
 def _after_forward(module: nn.Module, *_: object) -> None:
-    """Warn if a shard ran alone. It's not an error, as it might have used only shared layers."""
+    """Warn if a module that contains only one shard ran in a single process.
+
+    This isn't an error, because the forward pass might have used only shared layers.
+    """
     if torch.compiler.is_dynamo_compiling():  # Otherwise, each instance would need its own graph.
         return
     local_state: RankLocalState = getattr(module, _ATTRIBUTE)

@@ -112,7 +112,10 @@ class WeightsState:
     # ---- start and end of a run ------------------------------------------------------------------
 
     def load_local_shard(self, resharder: Resharder) -> None:
-        """Load this rank's shard after ``ddp_spawn``, or check that it has the right one."""
+        """Load this rank's shard from ``all_shards``, which a ``ddp_spawn`` run leaves behind.
+
+        If there are no stored shards, check that the module already contains this rank's shard.
+        """
         if self.all_shards and resharder.placement.num_shards > 1:
             full = {"": self.all_shards}
             local = select_local_checkpoint(self.exchange, resharder, full, {"": FULL_MODEL})
@@ -140,7 +143,11 @@ class WeightsState:
     def after_state_dict(
         self, state_dict: StateDict, prefix: str, metadata: dict[str, Any]
     ) -> None:
-        """Record which shard a new state dict contains, or add ``all_shards`` to it."""
+        """Record in a new state dict's metadata which shard it contains.
+
+        After a ``ddp_spawn`` run, add every shard's entries (``all_shards``) to the state dict
+        instead.
+        """
         if self.all_shards and (self.is_returning or not dist.is_initialized()):
             state_dict.update({prefix + key: value for key, value in self.all_shards.items()})
             metadata[PROVENANCE_KEY] = self.model_id
@@ -166,8 +173,8 @@ class WeightsState:
             state_dict, shard_id = self._extract_shard(
                 state_dict, prefix, metadata.get(SLICE_SIZES_KEY, {})
             )
-            # We're loading as a single shard, but some of the file's rank-local tensors don't fit
-            # this module.
+            # A shard ID of (0, 1) means that we're loading the file as one unsharded model, but
+            # some of its rank-local tensors are missing from this module or have a different shape.
             if shard_id == (0, 1):
                 if self.is_shard:
                     return state_dict  # Keep the module's current shard ID.
@@ -188,7 +195,7 @@ class WeightsState:
         if not any(is_loaded):
             return
         self.all_shards = {}
-        # A plain training loop never ends its run, so its hooks may outlive the process group.
+        # A custom training loop never calls end_run(), so grad_hooks may outlive the process group.
         if grad_hooks is not None and not (self.shard_id and is_single_process()):
             self.check_shard_id(shard_id, grad_hooks.placement)
         elif shard_id is not None or all(is_loaded):
@@ -239,8 +246,8 @@ class WeightsState:
     def _keep_all_shards(self, full: StateDict, prefix: str) -> StateDict:
         """Set aside the entries that don't fit in the module, and return shard 0's entries.
 
-        In the entries we set aside, shard 0 shares memory with the module, so it reflects any later
-        changes to the weights.
+        The entries we set aside go into ``all_shards``. Shard 0's tensors in those entries share
+        memory with the module's tensors, so they reflect any later changes to the weights.
         """
         self.all_shards = {}  # Otherwise, entries() would include shards from an earlier run.
         entries = self.selection.entries()
@@ -272,12 +279,15 @@ def is_single_process() -> bool:
 
 
 def _fits(value: object, current: object) -> bool:
-    """Return whether the module has a tensor with the full shape of a checkpoint entry."""
+    """Return whether the module's tensor, ``current``, exists and has ``value``'s shape."""
     return current is not None and getattr(value, "shape", None) == getattr(current, "shape", None)
 
 
 def _select_slice(value: Tensor, current: Any, dim: int, sizes: list[int], shard: int) -> Any:
-    """Return one shard's slice, unless ``value`` already fits or isn't the full tensor."""
+    """Return one shard's slice of ``value``.
+
+    If ``value`` already has ``current``'s shape or isn't the full tensor, return it unchanged.
+    """
     if value.shape != current.shape and value.size(dim) == sum(sizes):
         return value.split(sizes, dim)[shard]
     return value

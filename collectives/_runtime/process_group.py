@@ -96,7 +96,8 @@ class GroupChoice:
             strategy: The strategy of the Trainer or Fabric, if there is one.
 
         Raises:
-            ContextError: If the function returns no group, or ``mesh_axis`` is missing or unknown.
+            ContextError: If ``group`` is a function that doesn't return a process group, or
+                ``mesh_axis`` is missing or unknown.
         """
         if default_group() is None:
             return None  # No other group can exist without the default group.

@@ -185,11 +185,12 @@ def check_rows(
             check(child, child_spec, path=f"{path}[{key}]")
 
     def contains_fields(spec: TreeSpec) -> bool:
-        """Return whether the items of a tuple without tensors count as fields."""
+        """Return whether a tensor-free tuple can safely be treated as fields, not samples."""
         if spec is not root:
             return not spec.num_values and not has_tensors
-        # The outermost tuple's items are fields, e.g. (loss, n). But if none of them contain rows,
-        # a scatter would just copy the tuple, which probably isn't what the caller meant.
+        # Treat the outermost tuple's items as fields, e.g. (loss, n). The exception is a scatter
+        # where no item is a sequence of samples. Every rank would get a copy of the entire tuple,
+        # although the caller probably meant to split it.
         has_rows = any(isinstance(value, (list, tuple)) for value in values)
         return has_rows or not splits
 
@@ -259,7 +260,7 @@ def _has_strings(data: object) -> bool:
 
 
 def is_value(node: object) -> bool:
-    """Return whether a pytree node is a Python scalar or a sequence of rows."""
+    """Return whether a node is a Python scalar, or a sequence with one item per sample."""
     if type(node) is list:
         return _is_plain(node, depth=0)
     if type(node) is tuple:
@@ -433,9 +434,9 @@ def open_container(node: Any) -> Container | None:
 
 
 def _open_state_dict(node: Mapping[str, Any]) -> Container:
-    """Open a state dict, preserving its metadata.
+    """Return a state dict's contents as a ``Container`` that preserves its metadata.
 
-    Without the metadata, modules would load it as if it were in their oldest format.
+    Without the metadata, modules would load the state dict as if it were in their oldest format.
     """
     names = list(node)
     build = partial(_build_state_dict, names, shared_metadata(node))
@@ -471,7 +472,10 @@ def _is_tensordict(node: object) -> bool:
 
 
 def _open_tensordict(node: Any) -> Container:
-    """Open a TensorDict or tensorclass. When rebuilt, it takes its batch size from its tensors."""
+    """Return the contents of a TensorDict or tensorclass as a ``Container``.
+
+    The rebuilt TensorDict takes its batch size from the tensors it's rebuilt with.
+    """
     registered = pytree.SUPPORTED_NODES.get(type(node))
     # A lazy stack's children are missing the stacked dimension, and NonTensorData has no children.
     if registered is None or hasattr(node, "stack_dim") or not node.sorted_keys:
@@ -496,7 +500,10 @@ def _open_tensordict(node: Any) -> Container:
 
 
 def _open_unregistered(node: Any) -> Container | None:
-    """Open a mapping, tuple or list subclass, or dataclass that isn't a registered pytree node."""
+    """Return a ``Container`` for an object whose class isn't a registered pytree node.
+
+    This supports mappings, tuple and list subclasses, and dataclasses.
+    """
     kind = type(node)
     if isinstance(node, Mapping):
         names = list(node)
