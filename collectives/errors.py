@@ -14,9 +14,9 @@
         ├── MalformedRecord
         └── ExchangeClosed
 
-The first three subclasses indicate incorrect usage, while ``ExchangeError`` indicates a
-communication failure. Error messages include the operation, the expected and actual values, the
-rank, and a suggested fix.
+``TopologyError``, ``ContextError`` and ``ArgumentError`` indicate incorrect usage, while
+``ExchangeError`` indicates a communication failure. Error messages include the operation, the
+expected and actual values, the rank, and a suggested fix.
 """
 
 from __future__ import annotations

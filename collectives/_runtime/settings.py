@@ -26,9 +26,9 @@ def stall_seconds() -> float:
 def probe_delay_seconds() -> float:
     """Return how many seconds a rank waits before sending any kind of probe to its peer.
 
-    Probing too early can lose data. If a peer exits with ``os._exit``, its kernel may still be
-    sending its last message, and will discard the rest as soon as anything arrives on the closed
-    socket.
+    Probing too early can lose data. If a peer exits with ``os._exit``, its operating system may
+    still be sending the peer's last message. A probe arriving on the closed socket would make it
+    discard the rest of that message.
     """
     return 5 * stall_seconds()
 

@@ -24,8 +24,9 @@ _MAX_HASHED_BYTES = 2**28  # We only sum larger buffers, since hashing requires 
 class InitialValues(NamedTuple):
     """A rank's seed, and the checksums of its shared tensors before DDP overwrites them.
 
-    If DDP won't broadcast the buffers again, ``kept_buffers`` contains their checksums from after
-    DDP was constructed.
+    With ``broadcast_buffers=False``, ``kept_buffers`` contains the buffers' checksums from after
+    DDP was constructed. If a buffer still differs across ranks at that point, DDP didn't overwrite
+    it.
     """
 
     seed: int

@@ -218,15 +218,18 @@ def _follow_waits(ranks: UsageByRank, rank: int, operation: str, ends: _ChainEnd
 
 
 def _find_delay(ranks: UsageByRank, rank: int, peer: int, operation: str) -> str | None:
-    """Return the operation that delayed ``peer``, if that delay is why ``rank`` waited for it."""
+    """Return the operation in which ``peer`` was held up while ``rank`` was waiting for it.
+
+    The result is ``None`` if ``peer`` was mostly late because it was slow itself.
+    """
     rank_usages = ranks[rank]
     delays = {}
     for name, usage in ranks[peer].items():
         if name == operation:
             delays[name] = usage.idle
         elif usage.peer != rank:
-            # A different operation only makes the peer late to the extent that the peer waits
-            # longer in it than this rank does.
+            # If both ranks waited in this other operation, only the peer's extra wait time could
+            # have made it late.
             rank_idle = 0.0
             if name in rank_usages:
                 rank_idle = rank_usages[name].idle

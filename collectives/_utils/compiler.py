@@ -24,7 +24,10 @@ def disable_compile(function: F) -> F:
 
 
 def runs_on_host(function: F) -> F:
-    """Like :func:`disable_compile`, but tell ``fullgraph=True`` users how to avoid the call."""
+    """Like :func:`disable_compile`, but add a hint to the error raised with ``fullgraph=True``.
+
+    The hint explains how to avoid the graph break, e.g. by passing ``shapes="same"``.
+    """
     reason = (
         "Shapes cannot be discovered in compiled code, and Python values cannot be sent. Pass"
         " shapes='same', or sizes= to all_gather or gather, and send only tensors."

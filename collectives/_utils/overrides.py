@@ -1,4 +1,4 @@
-"""Overrides a method on a single object created by another library, such as a strategy.
+"""Overrides a method on a single third-party object, such as a Lightning strategy.
 
 Unlike a closure, an override is rebound to the new object by ``copy.deepcopy`` and ``pickle``. It
 only keeps a weak reference to its object, so the object can be freed without waiting for the

@@ -18,7 +18,11 @@ def upcast(x: Tensor) -> Tensor:
 
 
 def with_dtypes(arguments: Arguments, tensors: Sequence[Tensor]) -> Arguments:
-    """Add dtypes to the arguments compared across ranks if :func:`upcast` would hide a mismatch."""
+    """Add the tensors' dtypes to ``arguments`` if any of them is fp16 or bf16.
+
+    The ranks compare ``arguments`` to check that their calls match. After :func:`upcast`, they
+    would no longer be able to detect a dtype mismatch from the tensors themselves.
+    """
     if not any(x.dtype in HALF_DTYPES for x in tensors):
         return arguments
     dtypes = format_dtypes([x.dtype for x in tensors])
@@ -44,7 +48,10 @@ def without_autocast(x: Tensor) -> torch.autocast:
 
 
 def divide(x: Tensor, count: int) -> Tensor:
-    """Return ``x / count``. Unlike ``/``, this doesn't save a tensor that backward would free."""
+    """Return ``x / count`` without saving any tensor for backward.
+
+    The ``/`` operator saves the divisor as a tensor, which the first backward pass then frees.
+    """
     quotient: Tensor = torch.ops.aten.div.Scalar(x, count)
     return quotient
 

@@ -39,7 +39,8 @@ def short_traceback(function: F) -> F:
             hide_internal_frames(error)
             raise
 
-    # Dynamo's recompile limit is per code object, so the entry points must not share one.
+    # Give each entry point its own code object, since Dynamo's recompile limit applies per code
+    # object.
     entry_point.__code__ = entry_point.__code__.replace(co_name=function.__name__)
     return cast("F", wraps(function)(entry_point))
 
@@ -57,7 +58,8 @@ def hide_internal_frames(error: BaseException | None) -> None:
         entries.append(entry)
         entry = entry.tb_next
 
-    # Relink the entries in place, because Python 3.10 re-raises with the original first entry.
+    # Modify the existing traceback entries instead of building new ones, because a bare `raise` in
+    # Python 3.10 still uses the original first entry.
     kept = None
     for entry in reversed(entries):
         entry.tb_next = kept

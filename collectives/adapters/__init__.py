@@ -16,7 +16,8 @@ if TYPE_CHECKING or find_name_clash() is None:
     from adapters.lightning import LightningAdapter
     from adapters.raw_ddp import RawDDPAdapter
 
-    # Pickles created in a project that shadows ``adapters`` refer to its modules by these names.
+    # Also register the modules as `collectives.adapters.*`. A project that shadows `adapters` uses
+    # those names in its pickles, and we need to be able to load them.
     for _name, _module in list(sys.modules.items()):
         if _name.startswith("adapters."):
             sys.modules[f"collectives.{_name}"] = _module

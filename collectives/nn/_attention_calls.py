@@ -30,9 +30,9 @@ if TYPE_CHECKING:
 
 # A small cache is enough, since all layers in a step share a few plans, one per kind of mask.
 _CACHED_PLANS = 16
-# The backward kernel pads its workspace by 128 rows per sequence, so we limit each call to one
-# sequence per 64 tokens in the shard. That limit is clamped to the range below, whose maximum is
-# imposed by CUDA.
+# The backward kernel pads its workspace by 128 rows per sequence. To bound that memory, a call may
+# pack at most (shard length / 64) sequences. We clamp this limit to the range below, whose maximum
+# is imposed by CUDA.
 _TOKENS_PER_SEQUENCE = 64
 _MIN_SEQUENCE_LIMIT = 128
 _MAX_SEQUENCE_LIMIT = 65535
@@ -56,7 +56,10 @@ class TokenRows(NamedTuple):
         return rows.transpose(0, 1).unsqueeze(0)
 
     def write_back(self, x: Tensor, rows: Tensor) -> None:
-        """Copy ``rows``, a modified result of :meth:`read`, back into ``x`` unless it's a view."""
+        """Write ``rows``, which came from :meth:`read` and was then modified, back into ``x``.
+
+        If :meth:`read` returned a view, ``x`` is already up to date and this does nothing.
+        """
         if not isinstance(self.tokens, slice):
             tokens_first = rows[0].transpose(0, 1)
             x[self.samples, :, self.tokens] = tokens_first
@@ -102,8 +105,8 @@ def plan_calls(
     max_sequences = token_count // _TOKENS_PER_SEQUENCE
     max_sequences = max(max_sequences, _MIN_SEQUENCE_LIMIT)
     max_sequences = min(max_sequences, _MAX_SEQUENCE_LIMIT)
-    # Hide these copies from selective checkpointing. It would expect to see them again during
-    # recomputation, but by then the plan is cached.
+    # Packing copies indices to the device. Hide those copies from selective checkpointing, which
+    # would expect them again during recomputation, when the plan is already cached.
     with disable_dispatch_modes():
         for tiles in plan_tiles(pattern):
             packs = _find_packs(tiles, batch_size, max_sequences)
@@ -133,7 +136,11 @@ def _find_packs(tiles: Sequence[Tile], batch_size: int, max_sequences: int) -> l
 
 
 def _find_chains(tiles: Sequence[Tile]) -> list[list[Tile]]:
-    """Group the tiles into chains, adding each to the first chain it can extend or to a new one."""
+    """Group the tiles into chains, i.e. lists of tiles that can be packed into one call.
+
+    Each tile is appended to the first chain whose last tile it can follow. If there's no such
+    chain, it starts a new one.
+    """
     chains: list[list[Tile]] = []
     for tile in tiles:
         for chain in chains:
@@ -196,7 +203,7 @@ def _packed_call(tiles: Sequence[Tile], batch_size: int, device: torch.device) -
 
 
 def _rows_of(spans: Sequence[_Span], device: torch.device) -> TokenRows:
-    """Select the tokens in ``spans``. Consecutive documents in one sample don't need a copy."""
+    """Select the tokens in ``spans``, using slices to avoid a copy if they're contiguous."""
     first = spans[0]
     last = spans[-1]
     are_adjacent = all(

@@ -600,8 +600,8 @@ def _run_test(kernel: Kernel, inputs: Tensors, *, is_causal: bool) -> list[Tenso
     grad, query, key, value = inputs
     scale = 1.5 / query.size(3) ** 0.5  # Deliberately different from the default scale.
     output, lse = kernel.forward(query, key, value, is_causal=is_causal, scale=scale)
-    # Simulate merging with other keys, which changes both results. The backward kernel must use the
-    # values we pass in.
+    # Change the output and lse, as merging with other tiles would. This checks that the backward
+    # kernel uses the values we pass in.
     merged_output = output / 2
     merged_lse = (lse + 1).contiguous()
     grads = kernel.backward(

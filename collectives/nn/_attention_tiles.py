@@ -37,7 +37,8 @@ class MaskPattern(NamedTuple):
         lengths: The number of keys at each position on the ring.
         position: The ring position of the rank that owns the queries.
         documents: The documents in the full sequence, or None if each sample is a single document.
-        padding_attends: Whether the IDs only mask keys, like ``attention_mask`` in transformers.
+        padding_attends: Whether padding tokens still attend to other tokens. If so, ``documents``
+            only masks keys, like ``attention_mask`` in transformers.
     """
 
     lengths: tuple[int, ...]
@@ -80,7 +81,7 @@ class _GlobalTile(NamedTuple):
 
 
 class _Document(NamedTuple):
-    """The samples that contain a document, and the position ranges it covers in each of them."""
+    """A document's location: the samples it appears in, and its ranges of token positions."""
 
     batch: slice
     spans: list[range]
@@ -266,7 +267,8 @@ def _band(queries: range, keys: range, *, left: int, right: int) -> Iterator[_Gl
         is_left_diagonal = left_edge > keys.start
         is_right_diagonal = right_edge < keys.stop
 
-        # The strip ends where an edge changes direction.
+        # End this strip of queries where an edge of the band switches between vertical and
+        # diagonal.
         stop = end
         if not is_left_diagonal:
             stop = min(stop, keys.start + left + 1)

@@ -14,13 +14,13 @@ offset 2::
     image 3     . . .     + . .
     image 4     . . .     . + .
 
-On a GPU, a single pass over a tile takes as long as the tile's matrix multiplication, so we write
-the logits' gradients by hand to reduce the number of passes. Both forward and backward only use
-differentiable operations. This means that double backward works, and that ``torch.func``,
+On a GPU, a single elementwise pass over a tile takes as long as the matrix multiplication that
+produced it, so we use a hand-written backward that needs fewer passes. Both forward and backward
+only use differentiable operations. This means that double backward works, and that ``torch.func``,
 forward-mode AD and exported programs can differentiate the forward code directly.
 
-Under forward-mode AD, the forward code avoids in-place operations. ``torch.func.linearize`` applies
-constant folding to it, which would drop or repeat them.
+Under forward-mode AD, the forward code avoids in-place operations, because the constant folding in
+``torch.func.linearize`` would drop or repeat those operations.
 """
 
 from __future__ import annotations
@@ -195,7 +195,7 @@ def _sum_softmax_tile(tile: Logits, num_columns: int) -> tuple[SoftmaxSums, Tens
     x = tile.compute()
     dtype = torch.promote_types(x.dtype, torch.float32)
     if tile.labels is not None and _is_transformed():
-        # This makes autograd sum the gradients as precisely as _Softmax.backward does.
+        # Upcast so that autograd sums the gradients in at least float32, like _Softmax.backward.
         x = x.to(dtype)
     diagonal = tile.diagonal(x).to(dtype, copy=True)
     positives = diagonal.new_empty(0)
@@ -226,7 +226,8 @@ def _maxima(x: Tensor, dim: int) -> Tensor:
 def _exponentiate(x: Tensor, row_maxima: Tensor, column_maxima: Tensor) -> Tensors:
     """Return the row-wise and column-wise exponentials. The row-wise ones may overwrite ``x``.
 
-    We need two matrices because an entire column may be far below the row maxima.
+    The results are ``exp(x - row_max)`` and ``exp(x - column_max)``. We can't derive the second
+    from the first, which underflows if an entire column is far below the row maxima.
     """
     by_column = x[:, : len(column_maxima)] - column_maxima
     if forward_ad_active():
@@ -260,8 +261,8 @@ class _Softmax(torch.autograd.Function):
         rows, columns, labels, row_maxima, column_maxima, *exponentials = ctx.saved_tensors
         # If this rank doesn't use its loss, only the column sums have gradients.
         grad = SoftmaxSums(*grads)
-        # With labels, a positive's gradient has two terms that nearly cancel, so avoid rounding
-        # them.
+        # With labels, the gradient of a positive logit is the sum of two terms that nearly cancel,
+        # so compute it in at least float32.
         dtype = rows.dtype if labels is None else torch.promote_types(rows.dtype, torch.float32)
         row_weights = _or_zeros(grad.row_totals, row_maxima).to(dtype)
         column_weights = _or_zeros(grad.column_totals, column_maxima).to(dtype)
@@ -310,7 +311,7 @@ def sigmoid_loss(logits: Logits, bias: Tensor) -> Tensor:
 
 
 def _sum_sigmoid(logits: Logits, bias: Tensor) -> tuple[Tensor, Tensor | None]:
-    """Return the loss and, if there is only one tile, its signed logits."""
+    """Return the loss and, if there is only one tile, its logits with the positives negated."""
     sums = []
     signed = None
     for tile in logits.tiles():

@@ -154,7 +154,8 @@ def _checkpoint_without_early_stop(
         setting.enter_context(set_checkpoint_early_stop(enable=False))
 
         def run(*tensors: Tensor) -> object:
-            # The setting is global, so undo it before the encoder runs its own checkpoints.
+            # The early-stop setting is global, so restore it before the encoder runs its own
+            # checkpoints.
             setting.close()
             return function(*tensors)
 
@@ -243,7 +244,10 @@ def _check_input(leaf: object) -> object:
 
 
 def _is_sequence_of_values(node: object) -> bool:
-    """Return whether a node is a sequence like ``[5, 3, 8]``, which might be per-sample data."""
+    """Return whether a pytree node is a list or tuple of plain values, such as ``[5, 3, 8]``.
+
+    A sequence like this might contain one value per sample.
+    """
     if not isinstance(node, list | tuple) or not node:
         return False
     return all(isinstance(item, int | float | str) for item in node)
@@ -338,7 +342,10 @@ class _ChunkedModule(nn.Module):
 def _checkpoint_contexts(
     checker: EncoderChecker,
 ) -> tuple[AbstractContextManager[None], AbstractContextManager[None]]:
-    """Return the contexts for both passes. ``checkpoint`` calls this just before the first one."""
+    """Return the context managers for a chunk's forward pass and for its recomputation.
+
+    ``checkpoint`` calls this function just before the forward pass.
+    """
     return nullcontext(), _SecondPass(checker)
 
 

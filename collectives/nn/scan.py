@@ -65,8 +65,9 @@ def scan_states(decay: Tensor, state: Tensor, exchange: Exchange, *, axis: Axis 
     decay = upcast(decay)
     state = upcast(state)
     initial = upcast(initial)
-    # Loop invariant: the preceding `distance - 1` shards map a state h to `gain * h + initial`. For
-    # example, rank 7 receives the effect of shard 6, then shards 4 and 5, then shards 0 to 3.
+    # Loop invariant: running the recurrence over the preceding `distance - 1` shards turns a state
+    # h into `gain * h + initial`. Each iteration extends that range. For example, rank 7 first
+    # accounts for shard 6, then for shards 4 and 5, and then for shards 0 to 3.
     gain = torch.ones_like(decay)
     distance = 1
     while distance < len(ranks):

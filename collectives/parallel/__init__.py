@@ -1,4 +1,4 @@
-"""Split each sample of an existing model across ranks.
+"""Convert an existing model so that it splits each input sample across ranks.
 
 Usage, for a language model with long sequences::
 
@@ -6,7 +6,7 @@ Usage, for a language model with long sequences::
     model = context_parallel(model, exchange)
     sampler = collectives.distributed_sampler(dataset, exchange, replicate="ring")
 
-For a CNN with large images or fields, replace the second line::
+For a CNN with large images or simulation grids, replace the ``context_parallel`` call with::
 
     model = domain_parallel(model, exchange, dims={2: "ring"})
 

@@ -26,7 +26,8 @@ def as_axes(axes: Axis | Sequence[Axis]) -> tuple[Axis, ...]:
 def spans_subgroup(exchange: Exchange) -> bool:
     """Return whether the job has ranks outside ``exchange``.
 
-    A simulation, or an adapter with ``alone=True``, counts as a complete job.
+    The result is false for simulated ranks and for an adapter with ``alone=True``, since both count
+    as a complete job.
     """
     context = adapter_of(exchange).context()
     return context.group is not None and context.size < dist.get_world_size()

@@ -144,7 +144,8 @@ def sample_values(x: Tensor, count: int) -> Tensor:
 def sample_weights(model: nn.Module) -> Tensor:
     """Sample a few weight values that will diverge across ranks if gradients aren't averaged.
 
-    We sample multiple layers, because a layer with an unsharded input wouldn't diverge.
+    We sample multiple layers, because a layer whose input isn't sharded gets the same gradient on
+    every rank, so its weights wouldn't diverge.
     """
     # Skip FSDP's shards (DTensors or flat parameters), which are supposed to differ across ranks.
     weights = [p for p in model.parameters() if type(p) is torch.nn.Parameter and p.dim() > 1]

@@ -52,9 +52,9 @@ def context_parallel(
     FSDP2 has averaged them over all ranks.
 
     ``generate`` isn't sharded. The parameters, ``state_dict`` keys and model config don't change.
-    Every call gives the ranks the same random state and triggers a device-to-host synchronization
-    before the first layer. On the first call, a transformers model also runs its layers on a few
-    test tokens to determine how each one can be sharded.
+    Before the first layer, every forward pass gives the ranks the same random state and triggers a
+    device-to-host synchronization. On the first forward pass, a transformers model also runs its
+    layers on a few test tokens to determine how each layer can be sharded.
 
     Without a process group, the model runs unsharded. If you deep-copy or pickle the model, the
     copy is also converted. A copy of a submodule, such as a layer or the backbone, contains only
@@ -201,7 +201,10 @@ class _EmbeddingHooks(Attachment):
 
     @disable_compile
     def before_model(self, _: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-        """Save the masks and labels, so that one device sync can check both them and the tokens."""
+        """Save the model's arguments, such as masks and labels, for :meth:`before_embedding`.
+
+        That hook compares them across ranks together with the tokens, using a single device sync.
+        """
         self.model_arguments = []
         if self.conversion.is_active():
             self.model_arguments = [*args, *kwargs.values()]

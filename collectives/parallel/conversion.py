@@ -94,8 +94,8 @@ class Attachment:
     copied attachment.
     """
 
-    # This default must be a class attribute. If it were part of the pickled state, it would
-    # overwrite the real conversion whenever the attachment is restored after the conversion.
+    # This default must be a class attribute. If it were pickled with the instance, unpickling the
+    # attachment after its conversion would replace the real conversion with this placeholder.
     conversion: Any = _NoConversion()
 
     def __getstate__(self) -> dict[str, Any]:
@@ -106,8 +106,9 @@ class Attachment:
         """Return whether to skip straight to the original method, without binding the Exchange."""
         if self.conversion.is_paused:
             return True
-        # torch.export doesn't support compile_only_callees. We check for Dynamo first because in
-        # torch 2.9, is_exporting() is always true while Dynamo is tracing.
+        # Bypass the attachment under torch.export, which doesn't support our compile_only_callees
+        # decorator. We check for Dynamo first because in torch 2.9, is_exporting() is always true
+        # while Dynamo is tracing.
         return not torch.compiler.is_dynamo_compiling() and torch.compiler.is_exporting()
 
 
