@@ -165,7 +165,11 @@ class _ShardedMethod(Override):
         return args, kwargs
 
     def _begin_eager_call(self, x: Tensor, arguments: object) -> None:
-        """Sync the random state, and check that the ranks match if a check is cheap or due."""
+        """Sync the random state and, on some calls, check that the ranks match.
+
+        On the CPU, we check every call. On an accelerator, we only check during evaluation and for
+        the first few training batches.
+        """
         exchange = self.conversion.exchange
         axes = self.conversion.axes
         is_training = self.module.training or torch.is_grad_enabled()

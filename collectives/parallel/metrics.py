@@ -168,7 +168,10 @@ def _gathers_tensors_by_default(metric: _Metric, arguments: CallArguments) -> bo
 
 
 def _has_only_tensors(metric: _Metric) -> bool:
-    """Return whether every state goes through ``dist_sync_fn`` (masks stored as tuples don't)."""
+    """Return whether all of a metric's states are tensors.
+
+    Other states, such as masks stored as tuples, don't go through ``dist_sync_fn``.
+    """
     states = pytree.tree_leaves(metric.metric_state)
     return all(isinstance(state, Tensor) for state in states)
 

@@ -105,8 +105,8 @@ class Override:
     def __func__(self) -> _UnboundOverride:
         return _UnboundOverride(self)
 
-    # Code that unwraps decorators expects to end up with an unbound function. Give it ours, so that
-    # it doesn't bypass the override.
+    # Code that unwraps decorators follows __wrapped__ and expects an unbound function. Point it to
+    # our own __func__, so that unwrapping doesn't bypass the override.
     __wrapped__ = __func__
 
 
@@ -204,7 +204,11 @@ def _state_with_overrides(module: nn.Module) -> dict[str, object]:
 
 
 class _Substitute:
-    """A state entry that becomes one function when deep-copied, and another when pickled."""
+    """A placeholder for a function in the dict that ``__getstate__`` returns.
+
+    Deep-copying the placeholder gives a copy of ``function``, while pickling and unpickling it
+    gives ``when_pickled``.
+    """
 
     def __init__(self, function: Callable[..., Any], *, when_pickled: Callable[..., Any]) -> None:
         self.function = function
@@ -222,7 +226,10 @@ class _Substitute:
 
 
 class _CopiedStateHook(_Substitute):
-    """A shallow copy's ``__getstate__``. Raises to avoid returning the original's state."""
+    """The ``__getstate__`` of a shallow copy of a converted module.
+
+    It raises an error, because it would otherwise return the original module's state.
+    """
 
     def __call__(self, *_args: Any, **_kwargs: Any) -> Any:
         raise ArgumentError(

@@ -46,8 +46,8 @@ shares_storage: Callable[[Tensor, Tensor], bool] = torch._C._is_alias_of  # type
 # checkpoint.
 _eval_frame = torch._C._dynamo.eval_frame
 
-# Returns this thread's callback, or None. We can't wrap it in a Python function, because Dynamo
-# would compile the wrapper.
+# Returns this thread's Dynamo callback, or None. We can't wrap this in a Python function, because
+# Dynamo would compile the wrapper.
 active_compiler: Callable[[], DynamoCallback] = _eval_frame.get_eval_frame_callback
 
 
@@ -87,7 +87,7 @@ OperatorPacket: TypeAlias = torch._ops.OpOverloadPacket
 
 
 class PrivateAten:
-    """Private ATen operators. Calls to public functions reach a tensor subclass as these ops."""
+    """Private ATen operators that a tensor subclass sees when the user calls a public function."""
 
     conj = torch.ops.aten._conj
     conj_physical = torch.ops.aten._conj_physical
@@ -137,9 +137,10 @@ def restrict_data_assignment(cls: type[Tensor]) -> torch.library.Library:
 
 
 def _has_compatible_shallow_copy_type(_keys: object, x: Tensor, y: Tensor) -> Any:
-    """Run the operator's only implementation.
+    """Run PyTorch's built-in implementation of ``aten::_has_compatible_shallow_copy_type``.
 
-    This is for torch 2.8, which can't return the kernel that we're replacing.
+    We need this on torch 2.8, which doesn't have ``torch.library.get_kernel`` for looking up the
+    kernel that :func:`restrict_data_assignment` replaces.
     """
     with torch._C.DisableTorchFunction():  # A subclass would dispatch the operator again.
         return torch.ops.aten._has_compatible_shallow_copy_type.default.decompose(x, y)

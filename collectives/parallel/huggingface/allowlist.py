@@ -75,7 +75,8 @@ def _is_allowlisted_module(module: nn.Module) -> bool:
             return False
         if not isinstance(attribute, Tensor):
             continue
-        # The local gradient would only be a partial sum, so nothing but DDP or FSDP may see it.
+        # On local tensors, this tensor's gradient would only cover this rank's tokens. That's only
+        # safe for a parameter with no hooks that read the gradient before DDP or FSDP averages it.
         if attribute.requires_grad and not is_unobserved_parameter(attribute):
             return False
     return True
@@ -102,7 +103,10 @@ def _wrapped_function(function: object) -> object | None:
 
 @lru_cache(maxsize=1024)
 def _is_allowlisted_method(forward: Callable[..., object]) -> bool:
-    """Cache the result for a class's ``forward``. Patching the method changes the cache key."""
+    """A cached version of :func:`is_allowlisted_forward` for a class's ``forward``.
+
+    The cache is keyed by the function, so if the method is patched, we check it again.
+    """
     return is_allowlisted_forward(forward)
 
 

@@ -191,9 +191,10 @@ def _is_set(option: object) -> bool:
 
 
 def _agrees_with_band(call: AttentionCall, qkv: Projections, band: Band) -> bool:
-    """Return whether the module's settings match its mask.
+    """Return whether the module's ``is_causal`` matches ``band``, with as many keys as queries.
 
-    They must match because SDPA skips a trivial mask and relies on ``is_causal`` instead.
+    When a mask is trivial, the unconverted model omits it and SDPA relies on ``is_causal`` instead.
+    Ring attention only looks at ``band``, so it would give a different result if the two disagreed.
     """
     is_causal = call.options.get("is_causal")
     if is_causal is None:
@@ -293,12 +294,14 @@ def _run_original(
         (cast_query,) = autocast_inputs(qkv.query)
         mask = recipe.additive(cast_query.dtype)
     else:
-        # Keep the mask boolean. The function has its own way of merging it with the bias, and an
-        # additive mask would change the result for tokens that can only attend to padding.
+        # Keep the mask boolean. The model's attention function has its own way of merging the mask
+        # with position_bias, and an additive mask would change the result for tokens that can only
+        # attend to padding.
         mask = recipe.original()
     options = call.options
     if mask is None and recipe.is_causal and "is_causal" in options:
-        # These modules set is_causal only if there's no mask. The module saw our lazy mask where it
-        # would normally see None, so we have to set the option ourselves.
+        # Attention modules that pass is_causal only set it to True if there's no mask. This module
+        # saw our lazy mask where it would normally see None, so we have to set the option
+        # ourselves.
         options = options | {"is_causal": True}
     return call.function(call.module, *qkv, mask, **options)

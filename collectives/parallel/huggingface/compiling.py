@@ -2,7 +2,8 @@
 
 Without this module, two features of transformers would make these layers fall back to eager mode.
 One is activation checkpointing, since Dynamo compiles a checkpointed function either as a single
-graph or not at all. The other is a decorator that all of the modules share.
+graph or not at all. The other is the ``deprecate_kwarg`` decorator, whose wrapper is shared by many
+``forward`` methods and would hit Dynamo's recompile limit.
 """
 
 from __future__ import annotations

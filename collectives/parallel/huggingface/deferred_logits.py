@@ -141,8 +141,9 @@ class DeferredLogits(Tensor):
             cls, like.shape, like.stride(), 0, empty.dtype, empty.device
         )
         logits.recipe = recipe
-        # Requiring grad makes backward hooks and autograd Functions try to create a view, which
-        # raises an error. Otherwise, they'd be silently skipped.
+        # Backward hooks and autograd Functions can't work on deferred logits. If the logits require
+        # grad, PyTorch tries to create a view of them in those cases, which lets us raise an error.
+        # Otherwise, the hook or Function would be silently skipped in backward.
         with internals.disable_subclass_functions():
             logits.requires_grad_(torch.is_grad_enabled())
         return logits

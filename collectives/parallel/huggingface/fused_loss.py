@@ -96,8 +96,8 @@ class _FusedForward(Override):
             return False
         if self.module.training:
             return True
-        # from_pretrained returns models in eval mode, and many scripts train without calling
-        # train().
+        # Even in eval mode, treat the call as training if it needs gradients. from_pretrained
+        # returns models in eval mode, and many scripts train without calling train().
         if not torch.is_grad_enabled():
             return False
         inputs = [x for x in arguments.values() if isinstance(x, Tensor)]

@@ -86,7 +86,8 @@ class Obstacle(Enum):
     FOREIGN_MASK = auto()
     # The layers share tensors through a dict, so they must be either all local or all sharded.
     SHARED_DICTIONARY = auto()
-    # An argument may depend on the tokens or requires grad, and we don't know how to slice it.
+    # A tensor argument requires grad or might have per-token values, but we don't know how to slice
+    # it by token.
     UNTESTED_TENSOR = auto()
     # A user-defined hook, patched method or class would see a local shard.
     USER_CODE = auto()
@@ -178,7 +179,8 @@ class LayerForward(ProbedForward, Attachment):
         if any(isinstance(argument, Mapping) for argument in arguments.values()):
             if any(layer.token_arguments is None for layer in conversion.layers):
                 return Obstacle.SHARED_DICTIONARY
-            # The dict passes local shards to every layer, so all of them must be allowlisted.
+            # A dict argument can carry this layer's local shards to any other layer, so the entire
+            # text model must be allowlisted.
             must_be_allowlisted = conversion.text_model
         if not is_allowlisted(must_be_allowlisted):
             return Obstacle.USER_CODE
@@ -195,7 +197,7 @@ class LayerForward(ProbedForward, Attachment):
 
     @disable_compile
     def _remember_inner_outputs(self, output: object) -> None:
-        """Restore this call's ``inner_outputs`` during the backward pass.
+        """Save the conversion's ``inner_outputs`` now, and restore them when backward gets here.
 
         An activation checkpoint must recompute the module exactly as it first ran, even if the
         model was called with different options in between.
@@ -350,12 +352,20 @@ def _attend_locally(
 
 
 def _enter_module(x: Tensor, layout: Layout) -> Tensor:
-    """Return this rank's shard. In backward, undo the local module's gradient scaling."""
+    """Return this rank's shard of an input to a module that runs on local tensors.
+
+    Inside the module, gradients are scaled by the number of ranks. In backward, we divide the
+    input's gradient by that number to undo the scaling.
+    """
     return _with_backward(localize(x, layout), lambda grad: grad / layout.shard_count)
 
 
 def _exit_module(x: Tensor, layout: Layout) -> Tensor:
-    """Return a sharded tensor. In backward, apply the local module's gradient scaling."""
+    """Wrap a local tensor that a module computed in a sharded tensor.
+
+    In backward, we multiply its gradient by the number of ranks. Averaging the module's parameter
+    gradients across ranks then gives their sum.
+    """
     with internals.disable_subclass_functions():
         scaled = _with_backward(x, lambda grad: grad * layout.shard_count)
         return assemble(scaled, layout, like=x)

@@ -94,7 +94,8 @@ class MaskRecipe:
 
     Attributes:
         band: The mask description for ring attention, or None if ring attention can't be used.
-        documents: The band's document IDs, preprocessed once for all layers to select their tiles.
+        documents: The band's document IDs, run-length encoded once and shared by all layers. Ring
+            attention uses them to choose which tiles of the attention matrix to compute.
         inner_outputs: The conversion's ``inner_outputs`` when the mask was created. We save them
             because another call may change them before an activation checkpoint recomputes a layer.
     """

@@ -173,7 +173,7 @@ class _ShardedForward(Override, Attachment):
 
     @disable_compile
     def _begin(self, arguments: CallArguments) -> None:
-        """Do the one-time setup for a sharded call, in the outermost module that it enters."""
+        """Set up a sharded call. This runs once per call, in the outermost converted module."""
         conversion = self.conversion
         values = [arguments[name] for name in sorted(arguments)]
         inputs = comparable_inputs(values, conversion.exchange.device)
@@ -189,7 +189,8 @@ class _ShardedForward(Override, Attachment):
         is_single_rank = len(conversion.group.ranks) == 1
         if is_single_rank or structure == conversion.probed_structure:
             return
-        # Under FSDP, the parameters may be on the CPU until their module runs.
+        # Take the device from the batch, because FSDP may keep the parameters on the CPU until
+        # their module runs.
         device = batch[0].device
         conversion.unsharded(probe, conversion, device)
         conversion.probed_structure = structure

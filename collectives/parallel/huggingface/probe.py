@@ -97,7 +97,11 @@ def _call_model(model: nn.Module, tokens: Tensor) -> object:
 
 
 def _succeeds(test: Callable[[], object]) -> bool:
-    """Return False if ``test`` returns False or raises, as models may do on unusual inputs."""
+    """Run ``test``, and return False if it returns False or raises an exception.
+
+    Exceptions count as failures because a model may reject the probe's unusual inputs.
+    Communication and out-of-memory errors are re-raised.
+    """
     try:
         return test() is not False
     except (ExchangeError, torch.OutOfMemoryError):
@@ -264,7 +268,10 @@ def _depends_on_length(module: nn.Module) -> bool:
 
 
 def _map_tensors(function: Callable[[Tensor], object], tree: Any) -> Any:
-    """Like ``tree_map``, but also copy the custom dicts that layers write to."""
+    """Apply ``function`` to every tensor in nested tuples, lists and mappings.
+
+    Unlike ``tree_map``, this also copies custom dict types, which layers may write to.
+    """
     if type(tree) in (tuple, list):
         return type(tree)(_map_tensors(function, x) for x in tree)
     if isinstance(tree, Mapping):

@@ -33,7 +33,9 @@ def recorded_router_logits() -> list[Tensor]:
 
 
 def router_layout(logits: Tensor, tokens: Layout, batch_size: int) -> Layout:
-    """Return the layout for a local router's logits. ``tokens`` has the tokens in dimension -2.
+    """Return the layout for the logits of a router that ran on local tensors.
+
+    ``tokens`` is a layout that shards the sequence along dimension -2.
 
     Most routers flatten the batch to ``(batch_size * seq_len, num_experts)``, so the ownership
     pattern repeats for each sample. If one sample's runs belong to ranks 0, 1, 0, then two samples'

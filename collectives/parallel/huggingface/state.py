@@ -116,7 +116,8 @@ _running: dict[int, TextConversion] = {}
 class running:  # noqa: N801 - It's used like a function, similar to torch.no_grad.
     """Marks this thread as being inside a sharded call.
 
-    Wrappers check this when they can't tell from their arguments.
+    Some of the functions that we wrap, such as the mask function, can't tell from their arguments
+    whether they're part of a sharded call. They check this marker instead.
     """
 
     def __init__(self, conversion: TextConversion) -> None:

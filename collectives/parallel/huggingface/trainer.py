@@ -205,8 +205,8 @@ class _Replicas(NamedTuple):
 class _ReplicaFinder:
     """Finds the replicas by looking at the mesh that the model was converted with.
 
-    We can't get the mesh from the adapter. The adapter is created before the Exchange, and the
-    Exchange doesn't call it until after data has been loaded.
+    We can't get the mesh from ``HFTrainerAdapter``, because the adapter is created before the
+    Exchange, and the Exchange doesn't call the adapter until after data has been loaded.
 
     Args:
         get_model: Returns the current model, which ``model_init`` may replace at any time.
@@ -224,7 +224,7 @@ class _ReplicaFinder:
         self._replicas: _Replicas | None = None
 
     def find(self) -> _Replicas:
-        """Return the replicas. The result is cached, so it outlives the process group."""
+        """Return the replicas. They're cached, so this works after the process group is gone."""
         conversions = find_conversions(self.get_model())
         if not conversions and self._replicas is not None:
             return self._replicas  # The conversion was removed, but its loaders still exist.
@@ -259,7 +259,7 @@ class _ReplicaFinder:
         return _Replicas(exchange, counterparts, is_first=own_replica.position == 0)
 
     def _check_axes(self, replicas: _Replicas, conversions: Sequence[Conversion]) -> None:
-        """Raise unless batches are replicated along the same axes that the model splits them on."""
+        """Raise unless the ``replicate=`` axes are the ones the model shards its input along."""
         mesh = replicas.group.mesh
 
         def names_of(axes: Sequence[Axis]) -> tuple[str, ...]:
@@ -436,7 +436,8 @@ class _ReplicaAccelerator(_AcceleratorBase):  # type: ignore[misc]
         if isinstance(loader, dispatcher_class):
             _dispatch_to_replicas(loader, self.replicas)
         if getattr(loader, "use_stateful_dataloader", False):
-            # When saving its position, the loader subtracts one prefetched batch per process.
+            # When the loader saves its position in the dataset, it subtracts one prefetched batch
+            # per process. Make it subtract one per replica instead.
             adjust = type(loader).adjust_state_dict_for_prefetch
             loader.adjust_state_dict_for_prefetch = partial(
                 _call_with_replica_count, self, adjust, loader
@@ -446,8 +447,8 @@ class _ReplicaAccelerator(_AcceleratorBase):  # type: ignore[misc]
     def join_uneven_inputs(
         self, joinables: object, even_batches: bool | None = None
     ) -> AbstractContextManager[object]:
-        # With one replica, the batches aren't divided, but accelerate would look for a sampler that
-        # divides them.
+        # With a single replica, the loaders don't use a sampler that shards batches across
+        # processes. Skip accelerate's method, which would look for that sampler.
         if self.replicas.size == 1:
             return nullcontext()
         context: AbstractContextManager[object]
@@ -477,8 +478,8 @@ class _ReplicaAccelerator(_AcceleratorBase):  # type: ignore[misc]
         return on_first_rank_of_replica
 
     def profile(self, profile_handler: object = None) -> object:
-        # Trace files are named by process_index, so ranks in a replica would overwrite each
-        # other's.
+        # Trace files are named after process_index, which is the same for all ranks in a replica.
+        # Use the global rank so that they don't overwrite each other's files.
         original = super().profile.__func__
         return original(_WithGlobalRank(self), profile_handler)
 

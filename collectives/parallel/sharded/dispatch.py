@@ -40,7 +40,8 @@ class OpCategory(Enum):
     POINTWISE = auto()  # Operators with ATen's pointwise tag, except random ones.
     ANY = auto()  # Matches everything. The fallback is registered for this category.
 
-    # Enum.__hash__ is a slow Python function, and every call looks up ANY.
+    # Use a faster hash. Enum.__hash__ is written in Python, and we use ANY as a dict key every time
+    # we dispatch a call.
     __hash__ = object.__hash__
 
 
@@ -58,7 +59,7 @@ _CALLS_OTHER_FUNCTIONS = (
 
 
 class NoRuleError(Exception):
-    """Raised when a rule doesn't apply to its arguments. The message states what it requires."""
+    """Raised when a rule can't handle a call. The message states what the rule requires."""
 
 
 def require(condition: object, need: str) -> None:

@@ -29,7 +29,7 @@ class RuleRejection(NamedTuple):
 
 # The function or operator that is currently being handled by a rule.
 current_operation: ContextVar[object] = ContextVar("current_operation", default="backward")
-# If a rule declined the current call, the reason why it did.
+# Why a rule declined the current call, or None if no rule declined it.
 current_rejection: ContextVar[RuleRejection | None] = ContextVar("current_rejection", default=None)
 
 

@@ -191,7 +191,10 @@ class Split:
         return Split(self.group, self.owners, lengths, origin=self)
 
     def tiled(self, repeats: int, row_size: int = 1) -> Split:
-        """Return the split after expanding each row to ``row_size`` rows and tiling the result."""
+        """Return the split after turning each row into ``row_size`` rows with the same owner.
+
+        The resulting pattern of owners is repeated ``repeats`` times.
+        """
         owners = np.tile(self.owners, repeats)
         lengths = np.tile(self.lengths * row_size, repeats)
         return Split(self.group, owners, lengths)

@@ -308,7 +308,11 @@ def _fewest_balanced_units(sizes: Sequence[int], rank_count: int) -> int:
 
 
 def _fits_units(size: int, unit_count: int) -> bool:
-    """Return whether ``size`` rows can be divided into the units, or repeated to fill them."""
+    """Return whether ``size`` is a multiple or a divisor of ``unit_count``.
+
+    If it's a multiple, each unit gets the same number of rows. If it's a divisor, each row is
+    repeated for the same number of units.
+    """
     if size < unit_count:
         return unit_count % size == 0
     return size % unit_count == 0

@@ -138,8 +138,8 @@ class ShardedTensor(Tensor):
             return result
         if func in torch.overrides.get_default_nowrap_functions():
             return result
-        # For a mixed class, the other base class expects the results to be converted to its own
-        # type, as Tensor.__torch_function__ would do.
+        # cls combines ShardedTensor with another tensor subclass (see _mixed_class). Convert the
+        # results to that subclass, as Tensor.__torch_function__ would.
         convert_result = vars(Tensor)["__torch_function__"].__func__
         return convert_result(_unmixed_class(cls), lambda: result, ())
 

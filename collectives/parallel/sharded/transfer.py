@@ -81,7 +81,7 @@ def sum_over(exchange: Exchange, local: Tensor, axes: Sequence[int]) -> Tensor:
 
 @contextmanager
 def communicating() -> Iterator[None]:
-    """Keep exchanges out of the autograd graph, and add the most likely cause to their errors."""
+    """Run exchanges under ``no_grad``. If one fails, add the most likely cause to the error."""
     try:
         with torch.no_grad():
             yield
@@ -249,7 +249,7 @@ def _to_global_order(by_owner: Tensor, dim: int, owners: Integers, lengths: Inte
 
 
 def _starts(lengths: Integers) -> Integers:
-    """Return where each run starts if they are laid end to end."""
+    """Return each run's starting index when runs of these lengths are concatenated."""
     return lengths.cumsum() - lengths
 
 

@@ -142,7 +142,8 @@ def _with_all_keys(func: Function, call: _Attention) -> Tensor:
 
 def _can_split_heads(call: _Attention) -> bool:
     """Return whether we can shard by head instead of by token, with every input split evenly."""
-    # Every rank would need any other kind of mask in full, and the mask is larger than the keys.
+    # Sharding by head only pays off if the mask is a per-head bias. With any other mask, every rank
+    # would need the full mask, which is larger than the keys.
     if call.mask is None or not _is_plain_bias_per_head(call.mask):
         return False
     splits = layout_of(call.query).splits
@@ -251,7 +252,7 @@ def _on_ring(call: _Attention) -> Tensor:
         first_row = call.mask[..., :1, :]
         is_visible = first_row.mT  # One row per token, like the keys.
         has_keys = is_visible.any(_TOKENS, keepdim=True)
-        # If all of a sample's keys are masked, let it attend to all of them and zero its output
+        # If all of a sample's keys are masked, unmask them for now. We zero that sample's output
         # afterward.
         is_masked = localize(has_keys & ~is_visible, key_layout)
         query, key, value = _with_mask_features(query, key, value, is_masked, call.scale)

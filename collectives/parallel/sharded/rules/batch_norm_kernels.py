@@ -142,7 +142,8 @@ class FusedNormKernels(PlainNormKernels):
         self, of_ranks: ChannelStatistics, counts: Tensor, running: RunningStatistics, eps: float
     ) -> ChannelStatistics:
         mean, invstd = torch.batch_norm_gather_stats_with_counts(
-            # `input` only determines the dtype of the counts, and fp16 is too small for them.
+            # The kernel only uses `input` to choose the dtype of the counts. We pass the means,
+            # which are at least float32, because the counts could overflow in fp16.
             input=of_ranks.mean,
             mean=of_ranks.mean,
             invstd=of_ranks.invstd,

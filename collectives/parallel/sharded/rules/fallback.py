@@ -28,7 +28,11 @@ aten = torch.ops.aten
 
 @function_rule(OpCategory.ANY)
 def _call(func: Function, /, *args: object, **kwargs: object) -> object:
-    """Call a function so the operator rules handle it, keeping plain tensors' gradients plain."""
+    """Call a function as usual, leaving it to the operator rules.
+
+    If an argument is a plain tensor, we make sure that its gradient is also a plain tensor rather
+    than a sharded one.
+    """
     # Fast path: most calls, such as x.shape, x.relu() and x + y, only involve sharded tensors.
     has_only_sharded = not kwargs and all(map(isinstance, args, repeat(ShardedTensor)))
     if has_only_sharded or not torch.is_grad_enabled():
@@ -46,7 +50,7 @@ def _call(func: Function, /, *args: object, **kwargs: object) -> object:
 
 
 def _with_plain_gradient(x: Any) -> object:
-    """Return an alias of a plain tensor that gathers its gradient before passing it back."""
+    """Return an alias of the plain tensor ``x``. In backward, gather the gradient for ``x``."""
     container = type(x)
     if container in (list, tuple):
         items = map(_with_plain_gradient, x)

@@ -61,7 +61,8 @@ def _getitem(_: Function, x: Tensor, index: object) -> Tensor:
     basic_index = tuple(basic_items.values())
     x = Tensor.__getitem__(x, basic_index)
 
-    # Each integer removed a dimension. In the example above, i now indexes dim -1 instead of -2.
+    # Each integer index removed a dimension, so renumber the dimensions that tensors index. For
+    # example, in x[i, 0], i indexes dim -2 of x, but dim -1 of x[:, 0].
     indices = {}
     for dim, tensor in tensors.items():
         removed_after = [other for other in integer_dims if other > dim]
@@ -161,7 +162,10 @@ def _items_of(entry: object) -> list[_Item]:
 
 
 def _select_rows(x: Tensor, items: Mapping[int, _Item], integer_dims: list[int]) -> Tensor:
-    """Rewrite an index like ``x[:, -1]`` as ``x[:, -1:].squeeze(1)``, for a sharded gradient."""
+    """Rewrite an index like ``x[:, -1]`` as ``x[:, -1:].squeeze(1)``.
+
+    This keeps the gradient of ``x`` sharded.
+    """
     layout = layout_of(x)
     # If no integer indexes a sharded dimension, the view rules already keep the result sharded.
     selected_splits = layout.only(integer_dims).splits
@@ -379,7 +383,8 @@ def _gather(_: Function, x: Tensor, dim: int, index: Tensor) -> Tensor:
     dim = negative_dim(x, dim)
     others = layout.without([dim])
     require(dim in layout.splits, "a sharded dim")  # The operator rule handles unsharded dims.
-    # PyTorch also allows a smaller index, but we couldn't shard that the same way as the input.
+    # PyTorch allows `index` to be smaller than `x` in the other dimensions, but then we couldn't
+    # shard the two tensors the same way.
     spans_others = fits(others, index.shape)
     require(spans_others, "an index that spans the other sharded dimensions")
     require(index.dim() == x.dim(), "an index with as many dimensions as its input")
@@ -409,7 +414,9 @@ def _look_up(
     result_layout: Layout,
     trailing_count: int,
 ) -> Tensor:
-    """Look up elements with an all-reduce: the owner contributes the value, and the others zero.
+    """Look up elements of a sharded tensor with an all-reduce.
+
+    The rank that owns an element contributes its value, and all other ranks contribute zero.
 
     For example, to take indices ``[4, 0]`` from ``[a, b, c | d, e, f]``, the two ranks convert them
     to the local indices ``[-1, 0]`` and ``[1, -1]``, where -1 means that another rank owns the row.
@@ -462,7 +469,7 @@ def _local_row_table(split: Split) -> Tensor:
 def max_and_position(
     _: Function, x: Tensor, dim: int, keepdim: bool = False
 ) -> torch.return_types.max:
-    """Compute ``max`` along a sharded dimension, with a sharded gradient."""
+    """Compute ``max`` along a sharded dimension, keeping the gradient of ``x`` sharded."""
     values_and_positions = _take_extremum(torch.argmax, x, dim, keepdim)
     return torch.return_types.max(values_and_positions)
 

@@ -87,8 +87,8 @@ def _matmul(func: Operator, a: Tensor, b: Tensor) -> Tensor:
     """Multiply the shards. If the inner dimension is sharded, add up the ranks' products."""
     are_strided = a.layout == b.layout == torch.strided
     require(are_strided, "operands that are not sparse")
-    # Sharding could hide these errors. Leave them to the fallback, which raises PyTorch's usual
-    # error.
+    # Multiplying the shards could succeed even if the full operands don't match. Leave mismatched
+    # operands to the fallback, which raises PyTorch's usual error.
     require(a.dtype == b.dtype, "operands of the same dtype")
     require(a.dim() == b.dim(), "operands with the same number of dimensions")
     batches_match = a.shape[:-2] == b.shape[:-2]

@@ -56,7 +56,8 @@ def _elementwise_loss(
     _require_known_reduction(reduction, options)
     require(x.shape == target.shape, "a target with the shape of its input")
     if func not in _BINARY_LOSSES:
-        # PyTorch computes the weighted loss with operators that already stay sharded.
+        # Leave weighted losses to PyTorch, which computes them with operators that already keep the
+        # tensors sharded.
         require(options.get("weight") is None, "a call without a weight")
     losses = elementwise(func, x, target, reduction="none", **options)
     return _reduce(losses, reduction)

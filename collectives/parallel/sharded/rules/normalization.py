@@ -282,9 +282,10 @@ def _match_input_format(grad: Tensor | None, *, is_contiguous: bool) -> Tensor |
 class _Moments(torch.autograd.Function):
     """Returns the mean and variance of each channel, and a proxy for the input.
 
-    The proxy is a placeholder with the input's shape, at least float32 precision, and no data.
-    ``_Affine`` sends its share of the input gradient back through the proxy, so that the two shares
-    are added before rounding.
+    The proxy is a placeholder with the input's shape, at least float32 precision, and no data. The
+    input's gradient has two terms, one from this function and one from ``_Affine``. ``_Affine``
+    returns its term as the proxy's gradient, so that we can add the two before rounding to the
+    input's dtype.
     """
 
     @staticmethod

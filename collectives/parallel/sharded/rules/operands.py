@@ -16,12 +16,17 @@ from ..tensor import is_split, layout_of
 T = TypeVar("T")
 # The ``dim`` argument of a reduction.
 Dims = int | Sequence[int] | None
-# The requirement to report when all of a rule's sharded operands are deferred views.
+# The text that completes "The rule needs ..." in a GatherWarning when all of a rule's sharded
+# operands are deferred views.
 FULL_ROWS = "whole rows, but an earlier view or reshape has cut across the shards"
 
 
 def common_layout(operands: Sequence[object], shape: Sequence[int]) -> Layout:
-    """Combine the operands' splits that match a result of ``shape``. Earlier operands win."""
+    """Choose a layout for a result of ``shape`` by combining the operands' splits.
+
+    We ignore splits whose size doesn't match ``shape``. If two splits conflict, we use the one from
+    the earlier operand.
+    """
     candidates = []
     for x in operands:
         if is_split(x):

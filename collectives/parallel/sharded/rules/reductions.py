@@ -94,8 +94,8 @@ def sharded_sum(
 ) -> Tensor:
     """Compute ``x.sum``.
 
-    Function rules have to call this directly, because calls made inside one function rule bypass
-    the others.
+    Other function rules must call this instead of ``x.sum``. Function rules are disabled while one
+    of them is running, so ``x.sum`` wouldn't reach the rule for ``sum``.
     """
     dims = negative_dims(x, dim)
     total, dtype = _upcast_sum(torch.sum, x, dims, keepdim, dtype)
@@ -264,7 +264,11 @@ def _extremum(func: Operator, x: Tensor, dim: Dims = None, keepdim: bool = False
 
 @operator_rule(aten.max, aten.min)
 def _overall_extremum(func: Operator, x: Tensor, *args: object) -> Tensor:
-    """Reduce all elements. ``indexing`` has the function rule for reducing one sharded dim."""
+    """Return the maximum or minimum of all elements.
+
+    Calls like ``x.max(dim)`` on a sharded dimension are handled by a function rule in
+    ``indexing.py``.
+    """
     require(not args, "a dim that is not sharded")
     reduce = _EXTREMA[func.overloadpacket]
     return _reduce_in_two_stages(reduce, x, dim=None, keepdim=False)
@@ -295,8 +299,8 @@ def _vector_norm(
     *,
     dtype: torch.dtype | None = None,
 ) -> Tensor:
-    # Order 0 counts nonzeros, so the second stage would count the ranks' results instead of summing
-    # them.
+    # We take each shard's norm and then the norm of those results. That doesn't work for order 0,
+    # which counts nonzeros, because the ranks' counts would have to be summed instead.
     require(order != 0, "an order other than 0")
     require(x.is_floating_point() or x.is_complex(), "a floating-point or complex tensor")
 

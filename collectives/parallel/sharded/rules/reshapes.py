@@ -65,8 +65,8 @@ def reshape_splits(
         if same_dim is not None:
             found[same_dim].append(split)
             continue
-        # If we reshaped a single row into other dimensions, its owner would end up doing all the
-        # work from then on.
+        # If the sharded dimension has only one row, a single rank owns the entire tensor. Keeping
+        # that layout through the reshape would leave all later work to that rank.
         require(split.size > 1, "more than one row in a sharded dimension that it reshapes")
         require(not has_gaps, "a tensor that is not a slice with a step")
         for factor in split.factors():  # Each mesh axis may end up sharding a different dimension.
@@ -102,12 +102,14 @@ def _find_dimension(split: Split, period: int, shape: Sequence[int]) -> tuple[in
     for dim in reversed(range(-len(shape), 0)):
         new_period = _period(shape, dim)
         if new_period <= old_row_size:
-            # Skip dimensions that lie within an old row. They would also match if one rank owned
-            # all the rows.
+            # Skip a dimension that fits entirely inside one row of the old split, since its index
+            # can't determine the owner. If one rank owned all the rows, it would wrongly pass the
+            # test below.
             continue
         new_row_size = new_period // shape[dim]
 
-        # Expand the split to individual elements, over a length that's a multiple of both periods.
+        # The old split gives the owner of each row. Convert it to the owner of each element, and
+        # repeat that pattern until its length is a multiple of both the old and the new period.
         length = math.lcm(period, new_period)
         old_repeats = length // period
         new_repeats = length // new_period

@@ -48,7 +48,8 @@ def _new(func: Operator, x: Tensor, shape: list[int], *args: Any, **kwargs: Any)
 
     local_shape = layout.local_shape(shape)
     if func is aten.new_empty_strided.default:
-        # The strides are for the full tensor, so the shard can only match their order.
+        # The requested strides are for the full tensor and don't fit a shard. We just give the
+        # shard's dimensions the same order in memory.
         (strides,) = args
         meta = torch.empty_strided(shape, strides, device="meta")
         order = order_of(meta)

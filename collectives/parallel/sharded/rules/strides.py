@@ -89,7 +89,11 @@ def in_dense_copy(view: Geometry, base: Geometry) -> Geometry | None:
 def _stays_in_base(
     first: Integers, steps: list[Integers], sizes: list[int], dims: list[_MemoryDim]
 ) -> bool:
-    """Return whether the index stays in bounds when each step is taken up to ``size - 1`` times."""
+    """Return whether all of a view's elements lie within the base.
+
+    The view starts at index ``first`` in the base. Its dimension ``i`` has ``sizes[i]`` elements,
+    which are ``steps[i]`` apart.
+    """
     lowest = first.copy()
     highest = first.copy()
     for size, step in zip(sizes, steps, strict=True):

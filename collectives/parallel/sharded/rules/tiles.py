@@ -71,8 +71,8 @@ def slide(
         stencil = stencils[dim]
         if stencil in _IDENTITIES and not layout.has_empty_shards():
             continue  # The rows are independent, so they can stay where they are.
-        # PyTorch accepts tensors in place of integers. Convert them so they don't end up in the
-        # cache.
+        # Options such as the stride may be passed as tensors. Convert them to ints, so that
+        # _plan_tiling's cache doesn't store tensors.
         integers = map(operator.index, stencil)
         stencil = type(stencil)(*integers)
         tiling = _plan_tiling(stencil, dim, split.group, split.size)
@@ -155,7 +155,11 @@ def output_layout(layout: Layout, sizes: Mapping[int, int]) -> Layout:
 
 
 def _output_split(group: Group, size: int) -> Split:
-    """Give each rank one run, so that tensors of the same size line up for skip connections."""
+    """Split the output evenly, giving each rank one range of consecutive rows.
+
+    Tensors of the same size then have the same split, so a skip connection can combine them without
+    moving any rows.
+    """
     # An output with fewer rows than ranks is tiny, so we let every rank compute all of it.
     rank_count = len(group.ranks)
     require(size >= rank_count, "an output with at least as many rows as ranks")

@@ -76,7 +76,8 @@ class Window(NamedTuple):
         first_window_start = rows.start * self.stride - self.before
         last_window_start = rows[-1] * self.stride - self.before
         last_window_stop = last_window_start + self.extent
-        # Including the rows that a large stride skips often makes the tile equal to the shard.
+        # A stride larger than the kernel skips some input rows. We include them anyway, because the
+        # tile is then often identical to this rank's shard.
         skipped_stop = rows.stop * self.stride
         stop = max(last_window_stop, skipped_stop)
         tile = _clip(first_window_start, stop, size, min_rows=self.extent)
@@ -116,9 +117,10 @@ class PaddedWindow(NamedTuple):
         first_window_start = rows.start * self.stride - self.before
         last_window_start = rows[-1] * self.stride - self.before
         last_window_stop = last_window_start + self.extent
-        # Including the rows that a large stride skips often makes the tile equal to the shard. For
-        # example, with extent 1 and stride 2, output rows 0 to 2 read rows 0, 2 and 4, and we add
-        # row 5 to the tile. We can't add row 6, because that would complete another window.
+        # A stride larger than the kernel skips some input rows. We include them anyway, because the
+        # tile is then often identical to this rank's shard. For example, with extent 1 and stride
+        # 2, output rows 0 to 2 read rows 0, 2 and 4, and we add row 5 to the tile. We can't add row
+        # 6, because that would complete another window.
         next_window_stop = last_window_stop + self.stride
         skipped_stop = rows.stop * self.stride
         skipped_stop = min(skipped_stop, next_window_stop - 1, size)
@@ -162,9 +164,10 @@ class TransposedWindow(NamedTuple):
     def tile(self, rows: range, size: int) -> range:
         first_row = rows.start
         last_row = rows[-1]
-        # The tile must contain every input row that contributes to `rows`. In the example, the
-        # output rows are 7 to 12 before the padding is cropped. Input row 1's window ends at 5, row
-        # 2's ends at 7, and row 6's would start at 12 if that row existed.
+        # The tile must contain every input row that contributes to `rows`. In the class docstring's
+        # example, `rows` is 7 to 12 before the padding is cropped. Input row 1 only reaches output
+        # row 5, while input row 2 reaches row 7, so the tile starts at row 2. Input row 6 would
+        # contribute starting at output row 12, but the input ends at row 5.
         first_uncropped = first_row + self.padding
         last_uncropped = last_row + self.padding
         last_too_early = (first_uncropped - self.extent) // self.stride
