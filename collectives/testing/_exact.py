@@ -27,17 +27,22 @@ _UPCAST_DTYPES = {
 
 
 class InconclusiveError(Exception):
-    """Raised when a check can't reach a verdict. Its message is appended to "cannot judge"."""
+    """Raised when a check can't reach a verdict.
+
+    The message is a sentence fragment. The user sees it after the words "cannot judge".
+    """
 
 
 class NoiseSpec(NamedTuple):
     """Controls a step's random tensors, which are numbered in the order they're generated.
 
     Attributes:
-        shared: The numbers of the random tensors that should be the same on all ranks. Random
+        shared: The indices of the random tensors that should be the same on all ranks. Random
             scalars are always shared.
-        given: For each random tensor, the shards to assemble it from.
-        batch_size: The size of each view, if a tensor concatenates multiple views of the batch.
+        given: Maps a random tensor's index to shards recorded in an earlier run. The shards are
+            concatenated and used in place of the newly generated values.
+        batch_size: The global batch size, if a random tensor covers multiple augmented views of
+            the batch (as in SimCLR) and must be assembled one view at a time. Otherwise, 0.
     """
 
     shared: Collection[int] = ()
@@ -182,16 +187,17 @@ def convert_model(model: nn.Module) -> None:
 
 
 def convert_other_tensors() -> set[Tensor]:
-    """Convert tensors that the step might use outside the model, and return all trainable tensors.
+    """Upcast tensors outside the model to float64 on the CPU, and return all trainable tensors.
 
-    ``ExactMode`` only converts copies of an operator's inputs. That isn't enough for tensors that
-    receive gradients, or for GPU tensors that are modified in place.
+    ``ExactMode`` passes float64 CPU copies to each operator and leaves the original tensors as they
+    are. Tensors that receive gradients, and GPU tensors that are modified in place, have to be
+    converted themselves.
     """
     trainable = set()
     # A forked process can't use its parent's CUDA tensors.
     can_use_cuda = torch.cuda.is_initialized()
     for x in gc.get_objects():
-        # isinstance would trigger proxy objects.
+        # Avoid isinstance, which reads __class__ and could run a lazy proxy object's code.
         is_tensor = type(x) is Tensor or type(x) is nn.Parameter
         if is_tensor and ((x.is_cpu and x.requires_grad) or (x.is_cuda and can_use_cuda)):
             x.data = upcast(x.data)
@@ -204,12 +210,13 @@ def convert_other_tensors() -> set[Tensor]:
 def make_batch_norm_per_sample(model: nn.Module) -> None:
     """Make every batch norm layer in this process independent of how the batch is split.
 
-    We recognize a layer by the fact that it passes running statistics. Direct calls without running
-    statistics are left alone, since they compute a batch statistic that's part of the loss, like
-    ``x.mean(0)``.
+    We assume that a ``batch_norm`` call comes from a layer if it passes running statistics. Calls
+    without running statistics are left alone, since they compute a batch statistic that's part of
+    the loss, like ``x.mean(0)``.
 
-    Just switching to eval mode would miss any norm layer created inside the loss, and deep networks
-    could overflow. Synchronizing the statistics would require every rank to make the same calls.
+    Just switching to eval mode would miss any norm layer created inside the loss, and a deep
+    network's activations could overflow. Synchronizing the statistics across ranks would require
+    every rank to make the same calls.
     """
     # Patch the function, because a torch function mode would be disabled during checkpoint
     # recomputation.

@@ -7,11 +7,12 @@ graph without requiring grad) at what they were in the first pass, unless they d
 rank's parameters::
 
     probe(features.detach())                frozen: the numerical gradient agrees with autograd
-    queries @ all_gather(keys.detach()).T   not frozen: it shows what autograd misses
+    queries @ all_gather(keys.detach()).T   not frozen: the dropped gradient shows up as a mismatch
 
-A rank's own samples may also come back to it (e.g. from experts) without depending on another
-rank's parameters. These must not be frozen either. To detect them, each rank slightly perturbs
-everything it sends while it's looking for detached values that depend on other ranks.
+A rank may also send its samples to another rank and get them back (e.g. in a mixture of experts).
+The returned values must not be frozen either, even if they don't depend on the other rank's
+parameters. To detect them, a rank slightly perturbs everything it sends during the passes that
+decide what to unfreeze. Any value that made the round trip then differs from the first pass.
 
 The first pass records the detached values. Next, one pass per rank finds the values that depend on
 that rank. Finally, three passes shift all parameters together. If the numerical gradient disagrees
@@ -38,8 +39,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
 _STEP = 1e-10  # Small enough to avoid crossing a ReLU's kink, but large enough for float64.
-# Multiplier for a coarser step that's large enough to survive float32 rounding, as well as the
-# rounding error in distances near 0.
+# Multiply _STEP by this when rounding error would swamp it, either because the model uses float32
+# data or because the loss computes distances that are close to 0.
 _COARSE = 1e5
 _DIRECTIONS = 3  # With fewer, random errors would often look like a constant factor.
 _TOLERANCE = 0.005
@@ -74,7 +75,11 @@ class FreezeDetachedMode(TorchDispatchMode):
         self._unfrozen: set[object] = set()
 
     def begin_pass(self, *, unfreezes: bool) -> None:
-        """Start a pass. With ``unfreezes``, values that change during it are never frozen again."""
+        """Start another run of the training step.
+
+        If ``unfreezes`` is true, any detached value that differs from its value in the first pass
+        is unfrozen, both for this pass and for all later ones.
+        """
         self._unfreezes = unfreezes
         self._numbers = count()
 
@@ -82,15 +87,16 @@ class FreezeDetachedMode(TorchDispatchMode):
         tensors = [x for x in pytree.tree_leaves(args) if isinstance(x, Tensor)]
         for x in tensors:
             if isinstance(x, nn.Parameter) and x not in self._trainable:
-                # Pin untrained parameters, so that a teacher doesn't track its shifted student.
+                # Reset non-trainable parameters to their values from the first pass. Otherwise, an
+                # EMA teacher would pick up the shifts that we apply to the student's weights.
                 x.data.copy_(self._freeze(x.data, may_unfreeze=False))
         if self._unfreezes and _SENDS_FIRST.match(op.name()):
             args = (_perturb(args[0]), *args[1:])
         if self._unfreezes and _SENDS_SECOND.match(op.name()):
             args = (args[0], _perturb(args[1]), *args[2:])
         is_recorded = torch.is_grad_enabled() and any(x.requires_grad for x in tensors)
-        # Don't freeze the inputs to backward operators. Their second derivatives already account
-        # for the saved statistics that are passed in.
+        # Don't freeze the inputs to backward operators. Statistics saved in forward (e.g. a norm
+        # layer's mean) look detached, but the double backward formula does account for them.
         if is_recorded and op.namespace == "aten" and "backward" not in op.name():
             first = int(is_in_place(op))
             args = args[:first] + pytree.tree_map_only((Tensor, float), self._input, args[first:])
@@ -116,7 +122,7 @@ _create_request = Request.__init__
 
 
 def _create_perturbed_request(request: Request, call: Any, tensors: Any, *others: Any) -> None:
-    """Perturb an exchange's outgoing tensors, which bypass torch.distributed's operators."""
+    """Perturb the tensors that an exchange sends, since the dispatch mode doesn't see them."""
     _create_request(request, call, _perturb(tensors), *others)
 
 
@@ -179,8 +185,8 @@ class FiniteDifferences:
             )
             loss = self._loss_with(shifts, unfreezes=watches)
             is_coupled |= watches and loss != self._loss
-            # If our own loss didn't change, it may be a step function, so we can't rule out
-            # coupling.
+            # If shifting this rank's parameters didn't even change its own loss, the loss may be
+            # piecewise constant. In that case, assume that the ranks affect each other's losses.
             is_coupled |= is_source and loss == self._loss
         return any(gather(is_coupled))
 

@@ -399,7 +399,7 @@ class SimulatedTransport:
         *,
         is_async: bool = False,
     ) -> None:
-        """Send an envelope; see :meth:`World.post` for the errors."""
+        """Send an envelope. Raises the same errors as :meth:`World.post`."""
         del is_async
         data = b"".join([header, *map(memory_of, payload)])
         envelope = _PostedMessage(
@@ -419,16 +419,19 @@ class SimulatedTransport:
         return envelope.data
 
     def may_receive_early(self, peer: int) -> bool:
-        """Return ``True``, as gloo does."""
+        """Allow posting a receive before the peer's envelope arrives, as we do over gloo."""
         del peer
         return True
 
     def may_verify_late(self) -> bool:
-        """Return ``False``, so that simulations catch programs that would hang on GPUs."""
+        """Return ``False``, so async exchanges wait for their peers' envelopes, as they do on GPUs.
+
+        This lets a simulation catch programs that would hang on GPUs.
+        """
         return False
 
     def waiting_order(self, peers: Sequence[int]) -> list[int]:
-        """Return the peers in the given order."""
+        """Return the peers unchanged, since it doesn't matter which one we wait for first."""
         return list(peers)
 
     def post(self, messages: Sequence[Message], label: object) -> list[SimulatedWork]:
@@ -460,7 +463,7 @@ class SimulatedWork:
         self._messages = messages
 
     def wait(self, deadline: float) -> None:
-        """Wait for delivery; see :meth:`World.wait` for the errors."""
+        """Wait until the messages are delivered. Raises the same errors as :meth:`World.wait`."""
         del deadline  # Deadlocks are detected immediately.
         self._world.wait(self._rank, self._messages)
 

@@ -47,13 +47,13 @@ class Group:
 
     @property
     def axis_name(self) -> str:
-        """The name of the group's axis. Only valid if there's exactly one."""
+        """The name of the group's axis. Only valid if the group has exactly one axis."""
         (axis,) = self.axes
         return self.mesh.axes[axis]
 
     @property
     def periodic(self) -> bool:
-        """Whether the group's axis wraps around. Only valid if there's exactly one."""
+        """Whether the group's axis wraps around. Only valid if the group has exactly one axis."""
         (axis,) = self.axes
         return self.mesh.periodic_axes[axis]
 
