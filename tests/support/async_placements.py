@@ -130,7 +130,11 @@ def train(
 
 
 def check(place: str) -> None:
-    """Check one of the ``PLACES``. Wrappers are applied to the start, the wait, and then both."""
+    """Check every operation in one of the scenarios in ``PLACES``.
+
+    If the scenario is one of the ``WRAPPERS``, it's tested three ways: wrapping only the start of
+    the call, only its ``wait()``, and both.
+    """
     ring = Exchange(Ring, RawDDPAdapter(), timeout=60)
     sides: Any = [(0,), (1,), (0, 1)] if place in WRAPPERS else [()]
     for name, options in OPERATIONS:

@@ -80,7 +80,7 @@ def make_cases(rank: int, size: int, width: int) -> Iterator[Case]:
 def observe(
     owner: Any, rank: int, run: Callable[..., Any], tree: Any, *, async_op: bool, order: int = 1
 ) -> dict[str, Any]:
-    """Return everything a user can observe from a call: results and derivatives to ``order``."""
+    """Run a call and return its results and its derivatives up to the given order."""
     tree = tree_map(lambda x: x.detach().clone().requires_grad_(x.requires_grad), tree)
     result = run(tree, async_op=async_op)
     assert isinstance(result, Pending) == async_op

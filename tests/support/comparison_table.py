@@ -17,7 +17,7 @@ from examples.demo import neighbour_exchange_bidir
 
 
 class Case(NamedTuple):
-    """What each of the two ranks does."""
+    """A scenario for two ranks. Each field is a pair with the settings for rank 0 and rank 1."""
 
     batch_sizes: tuple[int, int] = (2, 2)
     dtypes: tuple[torch.dtype, torch.dtype] = (torch.float32, torch.float32)

@@ -9,8 +9,8 @@ from unittest import mock
 from collectives._network.transports import pairwise
 from collectives._network.transports.pairwise import PairwiseBackend
 
-# Maps each point to a function's owner, its name, and whether the action runs after the function
-# rather than before it.
+# The points at which a test can inject an action. Each value contains the object to patch, the name
+# of the function to wrap, and whether the action runs after that function rather than before it.
 POINTS: dict[str, tuple[object, str, bool]] = {
     "before reading the ports": (PairwiseBackend, "_share_ports", False),
     "before sending its address": (PairwiseBackend, "_send_key", False),

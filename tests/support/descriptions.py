@@ -1,4 +1,4 @@
-"""Exchange labels for testing size limits."""
+"""Builds very long labels (descriptions of an exchange) to test the limits on their size."""
 
 from __future__ import annotations
 

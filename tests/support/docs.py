@@ -49,7 +49,7 @@ def load_function(page: str, name: str) -> Any:
 
 
 def script(page: str, name: str) -> str:
-    """Return the code block on a page that starts with the file name ``name``."""
+    """Return the page's code block whose first line is the comment ``# <name>``."""
     (code,) = (code for _, code in blocks(page) if code.startswith(f"# {name}\n"))
     return code
 

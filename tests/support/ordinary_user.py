@@ -108,7 +108,8 @@ def main() -> int:
             variables.update(HOME=home, TMPDIR=home, USER="nobody", LOGNAME="nobody")
             command = as_nobody(command)
         process = subprocess.Popen(command, cwd=clone, env=variables)
-        # Don't delete the copy until the command exits. The terminal sends Ctrl-C to it directly.
+        # Stay alive until the command exits, so that the temporary clone isn't deleted while it's
+        # in use. We can ignore Ctrl-C, since the terminal also sends it to the command.
         signal.signal(signal.SIGINT, signal.SIG_IGN)
         signal.signal(signal.SIGTERM, lambda *_: process.terminate())
         return process.wait()

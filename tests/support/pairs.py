@@ -55,7 +55,10 @@ def row(xs: list[Tensor], rank: int) -> list[Tensor]:
 
 
 def edges(size: int) -> list[tuple[int, int]]:
-    """Return edges, including a duplicate, where rank 0 only sends and the last only receives."""
+    """Return a graph's edges, such that rank 0 only sends and the last rank only receives.
+
+    The edge from rank 0 to the last rank appears twice.
+    """
     return [(0, r) for r in range(1, size)] + [(r, size - 1) for r in range(size - 1)]
 
 
@@ -63,7 +66,10 @@ def in_one_pytree(
     call: Callable[[Exchanges, Any], Sequence[Any]],
     reference: Callable[[list[Tensor], int], Sequence[Tensor]],
 ) -> PairOperation:
-    """Send both tensors in a pytree with an integer tensor. ``call`` returns a list of pytrees."""
+    """Build an operation that sends its two inputs and an integer tensor as a single pytree.
+
+    ``call`` must return a list of pytrees.
+    """
 
     def run(exchanges: Exchanges, a: Tensor, b: Tensor) -> list[Tensor]:
         trees = call(exchanges, (a, a.detach().long(), b))

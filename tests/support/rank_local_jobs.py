@@ -304,7 +304,10 @@ class Net(nn.Module):
 
 
 class _Hooks:
-    """Runs a job under a Trainer. ``job.mark`` is the only line specific to ``rank_local``."""
+    """The LightningModule hooks that run a job under a Trainer.
+
+    Only the call to ``job.mark`` is specific to ``rank_local``.
+    """
 
     def __init__(
         self: Any, job: Experts, *, marked: bool = True, shard: tuple[int, int] | None = None

@@ -102,7 +102,10 @@ class Net(nn.Module):
 
 
 def compute_loss(local: Tensor, net: Net) -> Tensor:
-    """Compute a loss that makes another exchange. Rank 0 ignores its left neighbor's tensor."""
+    """Compute a loss that itself exchanges tensors with both neighbors.
+
+    Rank 0's loss doesn't use the tensor that it receives from the left.
+    """
     if net.kind == "gossip":
         return local.square().mean()
     left, right = net.exchange.exchange(to_left=local * 2, to_right=local.exp())

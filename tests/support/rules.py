@@ -70,7 +70,10 @@ def check_stays_sharded(function: Function, placement: Placement) -> None:
 
 
 def check_gathers(function: Function, mesh: tuple[int, ...], need: str | None = None) -> None:
-    """Check that a function is exact, and that it reports a gather along with the ``need`` hint."""
+    """Check that a function gives exact results, but reports that it had to gather its input.
+
+    If ``need`` is given, the message must list it as the requirement for staying sharded.
+    """
     check(function, FIELD, mesh)
     message = r"gathers [\d,]+ bytes"
     if need is not None:

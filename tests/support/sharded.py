@@ -38,7 +38,11 @@ def noise(*shape: int) -> Tensor:
 
 
 def on_mesh(function: Function, full: Tensor, shape: tuple[int, ...], zigzag: bool = False) -> Any:
-    """Call ``function(split)`` on each rank. ``split`` shards dim 2, plus dim 3 on a 2-D mesh."""
+    """Call ``function(split)`` on each rank of a simulated mesh.
+
+    ``split(x)`` shards ``x`` (by default, ``full``) along dim 2, and also along dim 3 if the mesh
+    is 2-D.
+    """
 
     def program(adapter: Adapter) -> Any:
         exchange, dims = Exchange(Mesh(shape), adapter), {2 + i: i for i in range(len(shape))}

@@ -1,7 +1,7 @@
-"""Compares calls on sharded tensors with plain PyTorch, for sweeps over its test databases.
+"""Checks sharded tensors against plain ones, using the samples in PyTorch's test databases.
 
-Importing those databases is slow and changes global state, and the same goes for this harness. Each
-sweep therefore runs in a separate process, where it simulates the ranks for every case.
+A sweep tests the operations in one database, such as OpInfo. Importing a database or this harness
+is slow and changes global state, so each sweep runs in a separate process, on simulated ranks.
 """
 
 from __future__ import annotations
@@ -273,7 +273,11 @@ class Results:
 def sweep(
     operations: Iterable[tuple[str, Sequence[Call]]], *, calls: int, cases: int | None = None
 ) -> Results:
-    """For each operation, shard up to ``calls`` calls and run up to ``cases`` of the shardings."""
+    """Test each operation on sharded tensors.
+
+    For each one, pick up to ``calls`` of its sample calls and list ways to shard their inputs. Then
+    run up to ``cases`` of the resulting (call, sharding) pairs.
+    """
     results = Results()
     for name, candidates in operations:
         rng = random.Random(name)  # Keep each operation's cases independent of the others.

@@ -73,7 +73,10 @@ def _check_requirements() -> None:
 
 
 def _compile_libraries(directory: Path) -> None:
-    """Compile the preloaded library and the operator library, which must be loaded after torch."""
+    """Compile libemulator.so and liboperators.so.
+
+    The first is preloaded into the process, while the second must be loaded after torch.
+    """
     operators = _SOURCES / "operators.cpp"
     runtime = [str(path) for path in sorted(_SOURCES.glob("*.cpp")) if path != operators]
     torch_libraries = [f"-l{name}" for name in ("c10", "c10_cuda", "torch_cpu", "torch_cuda")]

@@ -17,7 +17,8 @@ and give them the ``hosts`` marker. To run a script instead, see
   filters and exits like a normal interpreter. It can report results through its output, its exit
   code and files in ``cluster.directory``.
 - A rank can also return values with ``record``, and ``count_resources`` measures what it's using.
-- ``LocalHost`` runs a single-node job without root. ``tests/scale`` uses both for large jobs.
+- ``LocalHost`` runs a single-node job without root. The large jobs in ``tests/scale`` use both
+  ``LocalHost`` and ``Cluster``.
 - All nodes share one clock, kernel and file system, so ``time.monotonic()`` is comparable.
 - Delayed links have an MTU of 64,000, so test packet loss without a delay. For messages of many
   MiB, the time these links spend copying data dominates.

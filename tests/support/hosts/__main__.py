@@ -1,4 +1,7 @@
-"""Run a script on emulated nodes. With no launcher, just check that this machine supports them."""
+"""Run a script on emulated nodes.
+
+If the ``launcher`` argument is omitted, only check that this machine can emulate nodes.
+"""
 
 from __future__ import annotations
 

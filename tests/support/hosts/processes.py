@@ -261,7 +261,7 @@ def _redirect_descriptors(log: Path, foreign_descriptors: Collection[int]) -> No
 
 
 def _restore_default_hooks() -> None:
-    """Print the warnings, logs and errors that pytest would capture, and reset signal handlers."""
+    """Undo pytest's hooks so that warnings, logs and errors are printed, and reset signals."""
     warnings.showwarning = _print_warning
     logging.root.handlers.clear()
     sys.unraisablehook = sys.__unraisablehook__

@@ -36,7 +36,10 @@ class Resources(NamedTuple):
 
 
 def count_resources() -> Resources:
-    """Return this rank's current counts. Subtract a first snapshot to exclude inherited files."""
+    """Count the connections, store requests, files and threads that this rank is using.
+
+    The counts include inherited files. To exclude them, subtract a snapshot taken at startup.
+    """
     descriptors = open_descriptors()
     # The keys are local ports, because duplicated descriptors share one connection.
     requests = dict(filter(None, map(_inspect_store_connection, descriptors)))

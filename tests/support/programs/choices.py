@@ -30,7 +30,10 @@ class Choices:
         return self.one_of(range(20)) >= 20 * (1 - probability)
 
     def repeat(self, write: Callable[[], None], *probabilities: float) -> None:
-        """Call ``write`` repeatedly, continuing with each of the given probabilities in turn.
+        """Call ``write`` a random number of times.
+
+        Call number i happens with probability ``probabilities[i]``. The loop stops as soon as a
+        call is skipped.
 
         When shrinking, Hypothesis can delete each call as a unit.
         """

@@ -118,8 +118,8 @@ class _Features:
             self.has_grad and "functional" in self.apis and breaks is not Limit.UNUSED
         )
         self.ranks_differ = not self.needs_equal_graphs and (bool(breaks) or choose.chance(0.75))
-        # Violating a checkpoint limit is always reported if every rank uses the result, so have
-        # some ranks ignore it.
+        # If every rank uses a call's result, misusing an activation checkpoint is always reported.
+        # To look for silent failures, have some ranks ignore the result.
         hides_checkpoint = breaks in (Limit.CHECKPOINT, Limit.CONSTANT_INPUTS) and not self.has_grad
         self.ignores_results = breaks in (Limit.UNUSED, Limit.TORCH_GRAD) or hides_checkpoint
         keeps_none = self.apis == ["exchange"] and True not in self.checkpoints
@@ -203,7 +203,11 @@ class _StepWriter:
         self.needs_backward = False
 
     def write(self, before: Ending | None) -> Step:
-        """Generate a step. ``before`` is the ending of the step that comes after it, if any."""
+        """Generate a step.
+
+        Steps are generated last to first. ``before`` is how the following step ends, or ``None`` if
+        this is the program's last step.
+        """
         features, choose = self.features, self.choose
         self.statements(most=4)
         if features.has_grad:
@@ -259,7 +263,9 @@ class _StepWriter:
         is_poisoned = features.has_poison and choose.chance(0.35)
         functions = [*POISONS, *FINITE] if is_poisoned else list(FINITE)
         names = self.finite + self.poisoned if is_poisoned else self.finite
-        # A state variable, like the state in a rollout, requires grad in both interpreters.
+        # Some operands model the state of a simulation, which a later statement can differentiate
+        # with respect to. They depend on ALWAYS_TRAINED, so they require grad in both the
+        # distributed run and the single-process reference.
         is_state = features.has_grad and not is_poisoned and choose.chance(0.3)
 
         def expression() -> Expression:
@@ -363,7 +369,11 @@ class _StepWriter:
         return _Signature(api, operation, form, no_grad, features.has_async and choose.chance(0.8))
 
     def varied(self, signature: _Signature) -> _Signature:
-        """Return the signature with one thing changed, or unchanged so only the values differ."""
+        """Return a variation of the signature for a repeated call.
+
+        At most one thing is changed. If nothing is, the two calls only differ in their input
+        values.
+        """
         features, choose = self.features, self.choose
         api, operation, form, no_grad, is_async = signature
         changes = ["nothing", "argument", "argument", "requires_grad", "layout", "grad mode"]
@@ -436,8 +446,9 @@ class _StepWriter:
         inputs = tuple(self.operand() for _ in form.detached)
         targets = tuple(next(features.names) for _ in inputs)
 
-        # Without `join`, using any one result is enough for backward to reach the call. For a ring
-        # pass, though, only the last block reaches every hop.
+        # Without `join`, backward only reaches a call if the loss uses at least one of its results.
+        # For a ring pass, it has to use the last block, because that's the only one that depends on
+        # every hop.
         options = ["all", *KEPT]
         if not self.is_joined(api):
             options = (
@@ -454,7 +465,8 @@ class _StepWriter:
         if is_async and not waits_later and not operation.is_collective and choose.chance(0.5):
             async_op = features.some_ranks()
 
-        # Activation checkpointing reuses the result of a wait when it recomputes.
+        # Don't modify a result in place if backward needs it. That includes asynchronous results,
+        # which an activation checkpoint reuses when it recomputes.
         is_needed_again = operation.saves_results() or (is_async and bool(features.checkpoints))
         may_change = operation.has_new_results() and not is_needed_again
         changes = features.changes_results and may_change and choose.chance(0.6)
@@ -554,7 +566,9 @@ class _StepWriter:
         if joins_output:
             self.body.append(Join(joined := next(features.names), output))
             output = joined
-            # Gradient exchanges link back to the old token chain, but not to all of its nodes.
+            # The exchanges made by the grad call only link back to some of the exchanges before
+            # this `join`. To make sure that backward reaches the rest, the final loss has to use
+            # the joined output.
             if not create_graph or features.has_torch_grad or features.checkpoints:
                 self.owed.append(output)
         inputs = sorted({self.recent(self.grad_inputs), *self.few(self.grad_inputs)})

@@ -27,16 +27,17 @@ FINITE: dict[str, Callable[[Tensor], Tensor]] = {
     "strided": lambda x: x.T.contiguous().T,
     "detach": Tensor.detach,
 }
-# No loss uses these results. If they wrongly get a zero gradient instead of None, a leaf's gradient
-# becomes NaN.
+# These functions have non-finite derivatives, and their results never feed into a loss. If the
+# library wrongly backpropagates zeros instead of None through one of them, a leaf's gradient
+# becomes NaN, which exposes the bug.
 POISONS: dict[str, Callable[[Tensor], Tensor]] = {
     "nan": lambda x: x * torch.nan,
     "infinite_slope": lambda x: (x - x.detach()).sqrt(),
 }
 FUNCTIONS = FINITE | POISONS
 
-# Every layout preserves the values. The last two also preserve the strides, but store different
-# numbers in memory.
+# Ways to store the same values in memory. The last two keep the strides, but store the conjugated
+# or negated numbers and set a flag that makes PyTorch undo that when reading them.
 LAYOUTS: dict[str, Callable[[Tensor], Tensor]] = {
     "plain": lambda x: x,
     "transposed": lambda x: x.transpose(0, -1).contiguous().transpose(0, -1),
@@ -78,7 +79,10 @@ def make_leaf(name: str, seed: int, device: torch.device, *, requires_grad: bool
 
 
 def resized(x: Tensor, shape: tuple[int, ...]) -> Tensor:
-    """Map ``x`` linearly to ``shape``. The result depends on all of ``x``, even if it's empty."""
+    """Apply a linear map that turns ``x`` into a tensor of the given shape.
+
+    Autograd connects the result to all of ``x``, even if either tensor is empty.
+    """
     if x.shape == shape:
         return x
     matrix = _pattern((math.prod(shape), x.numel()), x.device) / math.sqrt(1 + x.numel())
@@ -99,7 +103,11 @@ def change_in_place(y: Tensor) -> Tensor:
 
 
 def merge(results: Iterable[Tensor | None], rank: int, device: torch.device) -> Tensor:
-    """Combine any number of results into one variable, offset by rank to avoid near-ties in max."""
+    """Combine any number of results into one matrix.
+
+    A rank-dependent offset is added, so that a later ``max`` across ranks doesn't have to choose
+    between nearly equal values.
+    """
     total = _pattern(SHAPE, device, phase=-rank)
     for index, y in enumerate(results):
         if y is not None:
@@ -112,7 +120,10 @@ def loss_of(x: Tensor) -> Tensor:
 
 
 def scale_gradients(leaves: Iterable[Tensor]) -> None:
-    """Scale gradients in place, like clipping. Any that share memory would get scaled twice."""
+    """Scale the gradients in place, as gradient clipping does.
+
+    If two gradients wrongly share memory, they get scaled twice, which exposes the bug.
+    """
     for leaf in leaves:
         if leaf.grad is not None:
             leaf.grad.mul_(0.5)

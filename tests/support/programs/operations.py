@@ -124,7 +124,7 @@ class Operation(ABC):
         return True
 
     def where(self, api: Any) -> dict[str, Any]:
-        """Return the arguments that select the grid."""
+        """Return the ``axis=`` or ``periodic=`` keyword argument that the call needs, if any."""
         if api is functional:
             return {} if self.is_collective else {"periodic": self.grid.wraps}
         return {"axis": f"axis{self.grid.axis}"} if len(self.grid.shape) > 1 else {}
@@ -536,7 +536,11 @@ class AllToAll(Operation):
 
 @dataclass
 class Broadcast(Operation):
-    """A broadcast. Unless ``has_placeholder``, non-root Exchange ranks pass ``None`` or a stub."""
+    """A broadcast.
+
+    With ``has_placeholder`` or the functional API, every rank passes its full input. Otherwise, the
+    non-root ranks pass ``None``, or just the first element if the input is a tuple.
+    """
 
     root: int
     has_placeholder: bool
@@ -606,7 +610,10 @@ class GatherOrEmpty(Gather):
 
 @dataclass
 class SameLoss(Operation):
-    """Megatron-style functions, which don't compute the gradient of the sum of the losses."""
+    """The Megatron-style functions, which assume that all ranks compute the same loss.
+
+    Unlike the other operations, they don't give the gradient of the sum of the per-rank losses.
+    """
 
     function: str
 
@@ -657,7 +664,10 @@ class ScanStates(Operation):
 
 
 class RingAttention(Operation):
-    """Ring attention on the queries and keys. Both target variables get the same result."""
+    """Ring attention, with the two inputs as the queries and keys.
+
+    A call needs one result per input, so the attention output is returned twice.
+    """
 
     apis = ("exchange",)
     takes = "pair"

@@ -40,7 +40,10 @@ _THRESHOLDS = {"direct": {}, "ring": {"MAX_DIRECT_BYTES": 0}, "doubling": {"MAX_
 
 
 def check_simulated(program: Program) -> str:
-    """Run a program on simulated ranks and return its outcome. Raise if it's not an allowed one."""
+    """Run a program on simulated ranks and return a label for the outcome, e.g. ``"exact"``.
+
+    Raise an error if that outcome isn't acceptable for this program.
+    """
     expected = run_single_process(program)
     with _settings(program) as caught:
         try:

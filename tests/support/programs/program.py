@@ -89,7 +89,10 @@ class InputForm(NamedTuple):
 
 @dataclass
 class Call:
-    """A statement in which all ranks call an operation. Each input's results go into one target.
+    """A statement in which all ranks call an operation.
+
+    ``inputs`` and ``targets`` are parallel lists of variable names. Everything that the call
+    returns for ``inputs[i]`` is merged into one matrix and assigned to ``targets[i]``.
 
     Args:
         kept: For each rank, which results are merged into the targets (see ``local.KEPT``).
@@ -144,7 +147,11 @@ class Call:
 
 @dataclass
 class Wait:
-    """A statement in which each rank waits for some calls, identified by their first targets."""
+    """A statement in which each rank waits for some asynchronous calls.
+
+    ``orders[rank]`` lists the calls in the order that the rank waits for them. A call is identified
+    by the name of the first variable that it assigns.
+    """
 
     orders: tuple[Names, ...]
 
@@ -176,7 +183,7 @@ class Join:
 
 @dataclass
 class Grad:
-    """Computes the gradients of ``output``'s loss into ``target``, retaining the graph."""
+    """A statement like ``target = grad(loss(output), inputs)``. It retains the graph."""
 
     target: str
     api: str
@@ -260,7 +267,10 @@ class Program:
         return [statement for step in self.steps for statement in flattened(step.body)]
 
     def expects_backward(self, step: Step) -> bool:
-        """Return whether even a frozen rank can call ``backward()``, like a pipeline stage."""
+        """Return whether every rank can call ``backward()``, even if its loss doesn't require grad.
+
+        A frozen pipeline stage is an example of a rank with this kind of loss.
+        """
         if self.size == 1 or not step.joins or any(isinstance(x, Join) for x in step.body):
             return False
         calls = [x for x in step.body if isinstance(x, Call) and x.api == "exchange"]
@@ -298,7 +308,9 @@ class Flags(NamedTuple):
 
 @dataclass
 class Trace:
-    """What an interpreter observed on one rank. Results and flags are keyed by target.
+    """The values recorded while running a program on one rank.
+
+    A call's results and ``requires_grad`` flags are keyed by the variable that it assigns.
 
     Args:
         overwritten: The results and gradients whose values had changed when they were read again.

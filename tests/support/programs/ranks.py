@@ -95,7 +95,10 @@ class _OneRank(nn.Module):
             local.update(self.leaves.values())
 
     def retain(self, name: str, tensor: Tensor | None) -> None:
-        """Keep a tensor to recheck at the end. Without ``rereads``, let its memory be reused."""
+        """Save a tensor and a copy of it, to check at the end that it wasn't overwritten.
+
+        If ``program.rereads`` is off, nothing is saved, so the tensor's memory can be reused.
+        """
         if self.program.rereads and tensor is not None:
             self.held.append((name, tensor.detach(), tensor.detach().clone()))
 
@@ -204,7 +207,10 @@ class _OneRank(nn.Module):
 
 
 def _integers(x: Tensor, *, is_bulky: bool) -> Tensor:
-    """Return an extra integer tensor for a pytree that can be split the same way as ``x``."""
+    """Return an integer tensor to send in the same pytree as ``x``.
+
+    Its shape starts with ``x.shape``, so an operation can split both tensors the same way.
+    """
     integers = x.isnan().long()
     if not is_bulky:
         return integers

@@ -34,7 +34,10 @@ def search(
 
 
 def sample(programs: st.SearchStrategy[Program], count: int, seed: int) -> list[Program]:
-    """Return programs for real ranks, which stop at the first error, so shrinking can't work."""
+    """Generate ``count`` programs up front, to be run in real processes.
+
+    Real ranks stop at the first error, so Hypothesis can't rerun a failing program to shrink it.
+    """
     generated: list[Program] = []
     search(programs, generated.append, count, seed)
     return generated

@@ -327,7 +327,8 @@ def _efficient_backward(
 
 
 # ---- SyncBatchNorm kernels -----------------------------------------------------------------------
-# These follow aten/src/ATen/native/cuda/Normalization.cuh. The dry run checks the dtypes.
+# These kernels follow aten/src/ATen/native/cuda/Normalization.cuh. They don't check dtypes, because
+# the emulator first runs PyTorch's own CUDA code with kernel launches disabled.
 
 
 def _by_channel(x: Tensor) -> Tensor:
@@ -341,7 +342,10 @@ def _like_input(columns: Tensor, x: Tensor) -> Tensor:
 
 
 def _check_vectors(x: Tensor, *vectors: Tensor | None) -> None:
-    """Raise an error if the real kernel, which ignores size and stride, would misread a vector."""
+    """Raise an error unless each vector is contiguous and has one element per channel.
+
+    The real kernel assumes this without checking, so it would silently read the wrong values.
+    """
     for vector in vectors:
         if vector is not None and (vector.shape != (x.size(1),) or not vector.is_contiguous()):
             raise RuntimeError("emulator: batch norm reads one contiguous value for each channel")
@@ -366,7 +370,7 @@ def _batch_norm_gather_stats(
     mean = torch.zeros_like(means[0])
     squares = torch.zeros_like(mean)
     total = torch.zeros((), dtype=torch.int32)  # This can overflow, just like in the real kernel.
-    # If the first rank has no elements, its share is 0 / 0.
+    # If the first rank has no elements, `share` is 0 / 0, which is NaN.
     for rank_mean, invstd, count in zip(means, invstds, counts.to(mean.dtype), strict=True):
         share = count / (total + count)
         squares += (invstd.pow(-2) - eps) * count + (mean - rank_mean).square() * total * share
@@ -420,7 +424,8 @@ def _batch_norm_backward_elemt(
 
 
 # ---- Operators and dtype combinations that only CUDA supports -----------------------------------
-# Results are rounded when they're copied into the outputs that the dry run allocated.
+# The results are rounded to the right dtype when the emulator copies them into the output tensors,
+# which PyTorch's own CUDA code has already allocated.
 
 _HALF_DTYPES = (torch.float16, torch.bfloat16)
 
