@@ -42,11 +42,11 @@ myst_heading_anchors = 3
 myst_enable_extensions = ["colon_fence"]
 
 autodoc_member_order = "bysource"
-autodoc_typehints = "none"  # docs._ext.reference adds them.
+autodoc_typehints = "none"  # Our docs._ext.reference extension adds the type hints instead.
 autodoc_preserve_defaults = True
 add_module_names = False
 toc_object_entries_show_parents = "hide"
-maximum_signature_line_length = 80  # A longer signature has one parameter per line.
+maximum_signature_line_length = 80  # Longer signatures are shown with one parameter per line.
 python_display_short_literal_types = True
 napoleon_use_rtype = False
 napoleon_custom_sections = [("Source", "notes_style")]
@@ -58,7 +58,7 @@ def reveal_directives(_app: Sphinx, _page: str, source: list[str]) -> None:
 
 
 def redirect_readmes(_app: Sphinx, doctree: nodes.document) -> None:
-    """Lead the links to a ``README.md`` to the page that includes that file."""
+    """Redirect each ``README.md`` link to the docs page that includes that README."""
     for link in doctree.findall(addnodes.pending_xref):
         if link["reftarget"].endswith("benchmarks/README"):
             link["reftarget"] = "benchmarks"
@@ -83,7 +83,7 @@ def check_links(app: Sphinx, error: Exception | None) -> None:
 
 
 def setup(app: Sphinx) -> None:
-    """Register the hidden directives, the redirection and the link check."""
+    """Register the hooks that unwrap hidden directives, redirect README links and check links."""
     app.connect("source-read", reveal_directives)
     app.connect("doctree-read", redirect_readmes)
     app.connect("build-finished", check_links)

@@ -13,7 +13,7 @@ PURPLE = "#7048a8"
 DARK = "#22384f"
 GRAY = "#8a97a5"
 
-# Most figures are narrow, so that a phone hardly shrinks them.
+# Keep most figures narrow so that they stay readable on a phone.
 NARROW = 420
 GALLERY_HEIGHT = 210
 BOLD = 'font-weight="bold"'
@@ -49,7 +49,7 @@ def arrow(path: str, color: str) -> str:
 
 
 def label(x: float, y: float, text: str, color: str = DARK, style: str = "") -> str:
-    """Return a text element centered on a point."""
+    """Return a text element centered at ``(x, y)``."""
     return f'<text x="{x}" y="{y + 5}" fill="{color}" {style}>{text}</text>'
 
 
@@ -62,7 +62,7 @@ def tensor(x: float, y: float, name: str, color: str) -> str:
 def rectangle(
     x: float, y: float, width: float, height: float, color: str, opacity: float = 1
 ) -> str:
-    """Return a rectangle whose top left corner is at a point."""
+    """Return a rectangle with its top-left corner at ``(x, y)``."""
     return (
         f'<rect x="{x}" y="{y}" width="{width}" height="{height}" rx="2" fill="{color}"'
         f' opacity="{opacity}"/>'
@@ -70,19 +70,19 @@ def rectangle(
 
 
 def card(x: float, y: float, width: float, text: str, color: str) -> str:
-    """Return a labeled box that is centered on a point."""
+    """Return a labeled box centered at ``(x, y)``."""
     return rectangle(x - width / 2, y - 14, width, 28, color) + label(x, y, text, "white")
 
 
 def step(y: float, title: str, explanation: str) -> str:
-    """Return the two lines of text above one step of a figure."""
+    """Return the title and explanation that appear above one step in a figure."""
     first = label(16, y, title, style='text-anchor="start" font-weight="bold" font-size="15"')
     second = label(16, y + 19, explanation, style='text-anchor="start"')
     return first + second
 
 
 def legend(y: float, forward: str, backward: str) -> list[str]:
-    """Return two lines that explain the dark and the orange arrows."""
+    """Return a legend for the dark (forward) and orange (backward) arrows."""
     return [
         rectangle(16, y - 20, NARROW - 32, 1, GRAY),
         arrow(f"M16 {y}h30", DARK),
@@ -93,7 +93,7 @@ def legend(y: float, forward: str, backward: str) -> list[str]:
 
 
 def rank_names(y: float) -> list[str]:
-    """Return the names of three ranks, side by side."""
+    """Return a row of labels for three ranks."""
     return [
         label(x, y, f"rank {rank}", RANK_COLORS[rank], BOLD) for rank, x in enumerate(RANK_CENTERS)
     ]
@@ -102,7 +102,7 @@ def rank_names(y: float) -> list[str]:
 def draw_halo() -> None:
     """Draw the shards of a 2 x 2 mesh before and after a halo exchange."""
     colors = (BLUE, ORANGE, GREEN, PURPLE)
-    parts = [label(125, 28, "a tensor in four shards"), arrow("M226 187H302", GRAY)]
+    parts = [label(125, 28, "a tensor split into four shards"), arrow("M226 187H302", GRAY)]
     parts.append(label(455, 28, "each shard with its halo"))
 
     def box(x: int, y: int, size: int, color: str, opacity: float = 1) -> str:
@@ -142,7 +142,7 @@ def draw_exchange() -> None:
             tensor((left + right) / 2, y - 14, "b", BLUE),
             tensor((left + right) / 2, y + 14, "a", ORANGE),
         ]
-    # The ends of the row are neighbors too.
+    # The ring wraps around, so connect the first and last ranks.
     parts += [
         arrow("M620 92H670q14 0 14 14V204q0 14-14 14H30q-14 0-14-14V106q0-14 14-14H79", BLUE),
         arrow("M80 120H54q-12 0-12 12V174q0 12 12 12H646q12 0 12-12V132q0-12-12-12H621", ORANGE),
@@ -156,7 +156,7 @@ def draw_exchange() -> None:
 
 
 def draw_call() -> None:
-    """Draw the messages that the middle one of three ranks trades in a shift and its backward."""
+    """Draw the messages between a rank and its two neighbors in a shift, forward and backward."""
     columns = (170, 360, 550)
     parts = []
     for rank, x in enumerate(columns):
@@ -166,8 +166,8 @@ def draw_call() -> None:
     heading = 'text-anchor="end" font-weight="bold"'
     parts.append(label(150, 92, "shift", BLUE, heading))
     parts.append(label(150, 236, "backward", ORANGE, heading))
-    parts.append(label(150, 120, "compare the keys", DARK, 'text-anchor="end"'))
-    parts.append(label(150, 264, "compare the keys", DARK, 'text-anchor="end"'))
+    parts.append(label(150, 120, "compare call keys", DARK, 'text-anchor="end"'))
+    parts.append(label(150, 264, "compare call keys", DARK, 'text-anchor="end"'))
 
     for left, right in pairwise(columns):
         middle = (left + right) / 2
@@ -183,13 +183,13 @@ def draw_call() -> None:
 
 
 def draw_context_parallel() -> None:
-    """Draw one transformer layer on three ranks that share a sequence of 12 tokens."""
+    """Draw one transformer layer, with a 12-token sequence split across three ranks."""
     centers = RANK_CENTERS
-    owner_of_chunk = (0, 1, 2, 2, 1, 0)  # A chunk has two tokens.
+    owner_of_chunk = (0, 1, 2, 2, 1, 0)  # Each chunk contains two tokens.
     owners = [owner_of_chunk[token // 2] for token in range(12)]
 
     def shards(y: int) -> list[str]:
-        """Return the tokens of each rank, side by side."""
+        """Return a row of token cards, grouped by rank."""
         cards = []
         for rank, center in enumerate(centers):
             tokens = [token for token, owner in enumerate(owners) if owner == rank]
@@ -201,7 +201,7 @@ def draw_context_parallel() -> None:
     parts = [
         step(
             24,
-            "1. One sequence is split in zigzag order",
+            "1. The sequence is split in zigzag order",
             "Pairing early and late tokens balances causal attention.",
         )
     ]
@@ -217,15 +217,15 @@ def draw_context_parallel() -> None:
     parts += shards(158)
     parts += rank_names(186)
 
-    parts.append(step(224, "2. Token-wise layers run locally", "They need no communication."))
+    parts.append(step(224, "2. Token-wise layers run locally", "They don't need to communicate."))
     for center, color in zip(centers, RANK_COLORS, strict=True):
         parts.append(card(center, 274, 110, "norm, MLP, ...", color))
 
     parts.append(
         step(
             320,
-            "3. Keys and values travel around the ring",
-            "The queries stay. After two hops, they have met every key.",
+            "3. Keys and values are passed around the ring",
+            "Queries stay put and see every key after two hops.",
         )
     )
     for rank, center in enumerate(centers):
@@ -245,20 +245,22 @@ def draw_context_parallel() -> None:
         step(
             472,
             "4. The logits stay sharded",
-            "Any loss of them equals that of a single process.",
+            "Any loss you compute matches a single-process run.",
         )
     )
     parts += shards(522)
-    parts += legend(574, "forward: keys and values", "backward: their gradients go on to the owner")
+    parts += legend(
+        574, "forward: keys and values", "backward: their gradients continue to the owner"
+    )
     write_svg("context_parallel.svg", NARROW, 616, *parts)
 
 
 def draw_domain_parallel() -> None:
-    """Draw a convolution and a normalization on three ranks that share an image of 9 rows."""
+    """Draw convolution and normalization layers, with a 9-row image split across three ranks."""
     left = 104
 
     def pixels(y: int, row: int, opacity: float = 1) -> list[str]:
-        """Return a row of an image of a disk, in its owner's color. Padding is gray."""
+        """Return one pixel row of the image (a disk), in its rank's color or gray for padding."""
         is_padding = row not in range(9)
         color = GRAY if is_padding else RANK_COLORS[row // 3]
         cells = []
@@ -269,7 +271,7 @@ def draw_domain_parallel() -> None:
         return cells
 
     def shard(y: int, rank: int) -> list[str]:
-        """Return the name and the three rows of a rank."""
+        """Return a rank's label and its three rows of pixels."""
         cells = [label(38, y + 16, f"rank {rank}", RANK_COLORS[rank], BOLD)]
         for row in range(3):
             cells += pixels(y + 11 * row, 3 * rank + row)
@@ -281,8 +283,8 @@ def draw_domain_parallel() -> None:
     parts = [
         step(
             24,
-            "1. One image is split by rows",
-            "So is every feature map. Each rank has all the weights.",
+            "1. The image is split by rows",
+            "Feature maps are split too. Weights are replicated.",
         )
     ]
     for rank in range(3):
@@ -293,7 +295,7 @@ def draw_domain_parallel() -> None:
     parts.append(
         step(
             190,
-            "2. A convolution borrows a halo",
+            "2. Convolutions exchange halos",
             "A 3 x 3 kernel needs one row from each neighbor.",
         )
     )
@@ -309,15 +311,15 @@ def draw_domain_parallel() -> None:
             parts.append(arrow(f"M102 {halo}C56 {halo} 56 {row} 101 {row}", ORANGE))
     parts.append(note(233, "padding"))
     parts.append(note(325, "halo from rank 0"))
-    parts.append(note(350, "own rows"))
+    parts.append(note(350, "local rows"))
     parts.append(note(375, "halo from rank 2"))
     parts.append(note(467, "padding"))
 
     parts.append(
         step(
             502,
-            "3. A normalization reduces its statistics",
-            "Only a few numbers per channel travel.",
+            "3. Normalization layers combine statistics",
+            "Each rank only sends a few numbers per channel.",
         )
     )
     for rank, color in enumerate(RANK_COLORS):
@@ -327,17 +329,17 @@ def draw_domain_parallel() -> None:
         parts.append(arrow(f"M{x - 8} 595V567", DARK))
         parts.append(arrow(f"M{x + 8} 567V595", ORANGE))
         parts.append(arrow(f"M{x + 22} 595V567", ORANGE))
-    parts.append(card(210, 610, 376, "mean and variance of the whole image", DARK))
+    parts.append(card(210, 610, 376, "mean and variance of the full image", DARK))
     parts += legend(
-        662, "forward: halos and statistics", "backward: their gradients are added at the owner"
+        662, "forward: halos and statistics", "backward: the owner sums their gradients"
     )
     write_svg("domain_parallel.svg", NARROW, 704, *parts)
 
 
 def draw_global_batch() -> None:
-    """Draw the logits of six pairs, of which each of three ranks computes two rows."""
+    """Draw the logit matrix for six image-text pairs. Each of three ranks computes two rows."""
     left, top = 104, 66
-    parts = [label(left + 125, 20, "the texts of all ranks")]
+    parts = [label(left + 125, 20, "texts from all ranks")]
     for column in range(6):
         x = left + 42 * column
         parts.append(card(x + 20, 46, 40, str(column), RANK_COLORS[column // 2]))
@@ -348,12 +350,12 @@ def draw_global_batch() -> None:
         y = top + 10 + 38 * rank
         parts.append(label(64, y, f"rank {rank}'s", color, BOLD))
         parts.append(label(64, y + 15, "images", color))
-    parts.append(label(left + 125, 194, "Dark cells are pairs. Light cells are negatives."))
+    parts.append(label(left + 125, 194, "Dark cells are positives, light cells are negatives."))
     write_svg("global_batch.svg", NARROW, GALLERY_HEIGHT, *parts)
 
 
 def draw_evaluation() -> None:
-    """Draw seven samples that a sampler pads to nine for three ranks, and the gathered result."""
+    """Draw seven samples, padded to nine to split across three ranks, and the gathered result."""
     samples = 7
     parts = rank_names(24)
     for position in range(9):
@@ -361,17 +363,17 @@ def draw_evaluation() -> None:
         color = RANK_COLORS[rank] if position < samples else GRAY
         x = RANK_CENTERS[rank] + 34 * (batch - 1)
         parts.append(card(x, 54, 32, str(position % samples), color))
-    parts.append(label(340, 82, "gray: repeated"))
+    parts.append(label(340, 82, "gray: duplicates"))
     parts.append(arrow("M210 78V136", DARK))
     parts.append(label(200, 106, "gather_samples", DARK, f'text-anchor="end" {BOLD}'))
     for sample in range(samples):
         parts.append(card(108 + 34 * sample, 158, 32, str(sample), RANK_COLORS[sample % 3]))
-    parts.append(label(210, 190, "each sample once, in order"))
+    parts.append(label(210, 190, "every sample exactly once, in order"))
     write_svg("evaluation.svg", NARROW, GALLERY_HEIGHT, *parts)
 
 
 def draw_pipeline() -> None:
-    """Draw a model of six layers in three stages."""
+    """Draw a six-layer model split into three pipeline stages."""
     parts = rank_names(30)
     for rank, x in enumerate(RANK_CENTERS):
         parts.append(rectangle(x - 40, 48, 80, 72, RANK_COLORS[rank]))
@@ -387,7 +389,7 @@ def draw_pipeline() -> None:
 
 
 def draw_rank_local() -> None:
-    """Draw three ranks with the same trunk and different experts, and their checkpoint."""
+    """Draw three ranks with a shared trunk and one expert each, and the checkpoint they save."""
     parts = rank_names(24)
     for rank, x in enumerate(RANK_CENTERS):
         parts.append(card(x, 54, 110, "shared trunk", DARK))
@@ -402,7 +404,7 @@ def draw_rank_local() -> None:
 
 
 def draw_ring_attention() -> None:
-    """Draw the keys and values of three ranks on their way around the ring."""
+    """Draw three ranks passing their keys and values around the ring."""
     parts = rank_names(24)
     for rank, x in enumerate(RANK_CENTERS):
         parts.append(label(x, 46, f"tokens {4 * rank} to {4 * rank + 3}", RANK_COLORS[rank]))
@@ -414,7 +416,7 @@ def draw_ring_attention() -> None:
     parts.append(
         arrow("M378 108H392q12 0 12 12V140q0 12-12 12H26q-12 0-12-12V120q0-12 12-12H41", DARK)
     )
-    parts.append(label(210, 184, "The queries stay. The keys and values travel."))
+    parts.append(label(210, 184, "Queries stay put while keys and values circulate."))
     write_svg("ring_attention.svg", NARROW, GALLERY_HEIGHT, *parts)
 
 
@@ -429,16 +431,16 @@ def draw_gradcheck() -> None:
         width = ratio * full_width
         parts.append(label(left - 10, y, name, style='text-anchor="end"'))
         parts.append(rectangle(left, y - 14, full_width, 28, GRAY, 0.2))
-        parts.append(card(left + width / 2, y, width, f"{ratio} times", color))
-    parts.append(label(left + full_width / 2, 184, "the gradient, relative to one process"))
+        parts.append(card(left + width / 2, y, width, f"{ratio}x", color))
+    parts.append(label(left + full_width / 2, 184, "gradient relative to a single process"))
     write_svg("gradcheck.svg", NARROW, GALLERY_HEIGHT, *parts)
 
 
 def draw_split_sample() -> None:
-    """Draw a text, an image and a video, each of which is split over three ranks."""
+    """Draw a text sequence, an image and a video, each split across three ranks."""
 
     def frame(x: int, y: int, band_height: int) -> list[str]:
-        """Return a picture with a band of rows for each rank, and a white outline."""
+        """Return an image with a white outline, split into one horizontal band per rank."""
         size = 3 * band_height
         bands = [rectangle(x - 2, y - 2, size + 3, size + 3, "white")]
         for rank, color in enumerate(RANK_COLORS):
@@ -446,9 +448,9 @@ def draw_split_sample() -> None:
         return bands
 
     parts = []
-    for x, name in zip(RANK_CENTERS, ("one text", "one image", "one video"), strict=True):
+    for x, name in zip(RANK_CENTERS, ("one sequence", "one image", "one video"), strict=True):
         parts.append(label(x, 24, name, style=BOLD))
-    for token, owner in enumerate((0, 0, 1, 1, 2, 2, 2, 2, 1, 1, 0, 0)):  # This is zigzag order.
+    for token, owner in enumerate((0, 0, 1, 1, 2, 2, 2, 2, 1, 1, 0, 0)):  # Zigzag order.
         line, column = divmod(token, 4)
         parts.append(card(35 + 30 * column, 62 + 34 * line, 28, str(token), RANK_COLORS[owner]))
     parts += frame(161, 47, band_height=33)

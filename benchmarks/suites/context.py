@@ -273,26 +273,28 @@ def _describe_steps() -> str:
     sizes = _sizes()
     dtype_name = str(dtype()).removeprefix("torch.")
     setup = (
-        f"One forward and backward pass in {dtype_name}, with activation checkpointing. The model"
-        f" has {sizes.model.description}, a vocabulary of {sizes.model.vocab_size:,} tokens, and"
-        " random weights. The ranks use `fused_loss=True` and DDP. Memory is the peak that the step"
-        " adds to the weights and their gradients."
+        f"This table measures one forward and backward pass in {dtype_name}, with activation"
+        f" checkpointing. The model has {sizes.model.description}, a"
+        f" {sizes.model.vocab_size:,}-token vocabulary and random weights. Multi-rank runs use"
+        " `fused_loss=True` and DDP. Memory is the extra peak usage during the step, on top of the"
+        " weights and their gradients."
     )
     baseline = (
         "The baseline is a single process that computes the loss with `F.linear_cross_entropy` in"
-        f" chunks of {sizes.chunk_size:,} tokens. Ratios compare with it at the same length, except"
-        ' under "chunked at 1/n". That column gives its memory for as many tokens as one rank'
-        " holds, and how many times that much the rank needs. The plain process is run up to"
+        f" chunks of {sizes.chunk_size:,} tokens. Ratios are relative to this baseline at the same"
+        ' sequence length, except in the "chunked at 1/n" column. That column shows how much memory'
+        " the baseline needs for the number of tokens on one rank, followed by the ratio of the"
+        " actual memory per rank to that figure. We only run the plain loss on sequences of up to"
         f" {MAX_PLAIN_SEQ_LEN:,} tokens."
     )
     if not on_gpus():
         setup += (
-            " glibc is set to return freed tensors to the system, which slows all rows somewhat."
-            f" The ranks are single-threaded, and share {os.cpu_count()} cores."
-            " A single process uses only one core, so **the ranks are faster because they have"
-            " more cores.** The CPU time is that of one rank."
+            " We configure glibc to return freed memory to the OS, which makes every run somewhat"
+            f" slower. The ranks are single-threaded and share {os.cpu_count()} cores, while a"
+            " single process only uses one, so **the multi-rank runs are faster because they have"
+            " more cores.** CPU time is per rank."
         )
-        baseline += " Ulysses attention cannot divide this model's 9 heads evenly between 2 ranks."
+        baseline += " Ulysses attention can't split this model's 9 heads evenly across 2 ranks."
     return f"{setup}\n\n{baseline}"
 
 
@@ -361,9 +363,10 @@ def _attention_section() -> str:
     heads, seq_len, _ = _sizes().attention_shape
     table = format_table(["sequence", "time", host_time_label()], rows)
     return (
-        "Ring attention skips the blocks between packed documents. This is its forward and backward"
-        f" pass on 2 ranks, for {seq_len:,} tokens and {heads} heads. All rows are ours, and"
-        f" shorter documents need less arithmetic:\n\n{table}"
+        "With packed documents, ring attention skips blocks in which the queries and keys come from"
+        " different documents. This table times its forward and backward passes on 2 ranks, with"
+        f" {seq_len:,} tokens and {heads} heads. Every row uses our implementation. Shorter"
+        f" documents need less computation:\n\n{table}"
     )
 
 

@@ -83,17 +83,16 @@ def _measure() -> Cost:
 
 
 def _describe(sizes: Sizes) -> str:
-    start = "One forward and backward pass of ResNet-50 on"
+    start = "This table measures one forward and backward pass of ResNet-50 on"
     if on_gpus():
         return (
-            f"{start} images of {sizes.side} x {sizes.side}, in a batch of {sizes.batch_size},"
-            " in the channels-last format and under autocast to bfloat16. The ranks use DDP."
+            f"{start} {sizes.side} x {sizes.side} images with a batch size of {sizes.batch_size},"
+            " using the channels-last format and bfloat16 autocast. Multi-rank runs use DDP."
         )
     return (
-        f"{start} a {sizes.side} x {sizes.side} image in float32. The ranks are single-threaded,"
-        f" use DDP, and share {os.cpu_count()} cores."
-        " A single process uses only one core, so **the ranks are faster because they have"
-        " more cores.**"
+        f"{start} a {sizes.side} x {sizes.side} image in float32. The ranks use DDP. They're"
+        f" single-threaded and share {os.cpu_count()} cores, while a single process only uses one,"
+        " so **the multi-rank runs are faster because they have more cores.**"
     )
 
 

@@ -346,17 +346,19 @@ def simulated_table() -> str:
 # ---- The report ----------------------------------------------------------------------------------
 
 FOOTPRINT_LEGEND = f"""\
-The next table compares `collectives.functional` with torch's own calls, on {RANKS} ranks that each
-have {INPUT_BYTES // 1024} KiB of bf16. The peak memory and the bytes that a rank sends cover both
-passes, in multiples of that input. The last two columns show the peers that NCCL has connected for
-messages, and the memory of all its connections, which is outside of torch's allocator. **The bytes
-moved and NCCL's memory are modeled,** with ring algorithms and the buffers of one node of H100s."""
+The next table compares `collectives.functional` with PyTorch's built-in calls on {RANKS} ranks,
+each with a {INPUT_BYTES // 1024} KiB bf16 input. Peak memory and bytes moved (sent per rank) cover
+the forward and backward passes, and are given as multiples of the input size. The last two columns
+show how many peers NCCL has point-to-point connections to, and how much memory all of its
+connections use outside PyTorch's allocator. **Bytes moved and NCCL memory come from a model,**
+which assumes ring algorithms and the buffer sizes used on a single H100 node."""
 
 SIMULATED_LEGEND = """\
-The last table counts what one rank does in both passes of an `all_to_all` with new sizes in each
-step, as in a mixture of experts. **These ranks are simulated in one process, with a stand-in for
-NCCL** that moves no data. They send the same envelopes as on GPUs. The Python calls leave out the
-transports and torch's call of NCCL, so they are lower than in the table above."""
+The last table counts one rank's work in the forward and backward passes of an `all_to_all` whose
+sizes change every step, as they do in a mixture-of-experts model. **These ranks are simulated in a
+single process, and NCCL is replaced by a stub** that doesn't move any data. They send the same
+envelopes as they would on GPUs. The Python call counts exclude the transports and PyTorch's NCCL
+calls, so they're lower than in the previous table."""
 
 
 def report() -> str:
@@ -373,7 +375,9 @@ def main() -> None:
     """Print our counts, or the baseline's, for the jobs given on the command line."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.suites.host", description=__doc__)
     parser.add_argument("jobs", nargs="+", choices=[*JOBS, *COLLECTIVES])
-    parser.add_argument("--by-hand", action="store_true", help="print those of plain torch instead")
+    parser.add_argument(
+        "--by-hand", action="store_true", help="print the plain PyTorch baseline's counts instead"
+    )
     options = parser.parse_args()
     rows: dict[str, Row | Footprints] = {
         **count_jobs([name for name in options.jobs if name in JOBS]),

@@ -215,9 +215,10 @@ def report() -> str:
     """Run the jobs and return a description and the results table."""
     table = format_results(run_ranks(RANKS, measure_jobs)[0])
     return (
-        f"Each of {RANKS} ranks sleeps {SLEEPS} times for {1000 * SECONDS:g} ms ±{JITTER:.0%} while"
-        " its transfers run, with the same seeds in all columns. The baseline posts its"
-        " messages directly on gloo, with the receive first, or calls"
-        " `all_to_all_single(async_op=True)`. Its transfers overlap with the work in both passes."
-        f' Our `all_to_all` has `shapes="same"`.\n\n{table}'
+        f"To simulate uneven work, each of the {RANKS} ranks sleeps {SLEEPS} times for"
+        f" {1000 * SECONDS:g} ms (±{JITTER:.0%}) while its transfers run in the background. Every"
+        " column uses the same random seeds. The baseline either posts its messages directly on"
+        " gloo, starting with the receive, or calls `all_to_all_single(async_op=True)`. It overlaps"
+        " transfers with work in both the forward and backward passes. We call our `all_to_all`"
+        f' with `shapes="same"`.\n\n{table}'
     )

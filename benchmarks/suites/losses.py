@@ -112,6 +112,6 @@ def report() -> str:
     global_batch_size = 32 if is_tiny() else 32768
     memory = max(run_ranks(2, measure_memory, global_batch_size, equalize=False))
     return (
-        f"{table}\n\nWith a global batch of {global_batch_size:,} x 512 on two ranks, both passes"
-        f" of `ClipLoss` add {memory:,.0f} MiB to the peak memory of a rank."
+        f"{table}\n\nWith a global batch of {global_batch_size:,} x 512 on two ranks, running"
+        f" `ClipLoss` forward and backward adds {memory:,.0f} MiB to the peak memory per rank."
     )

@@ -97,9 +97,10 @@ def report() -> str:
     """Run the pipeline and return a description and the results table."""
     table = format_results(run_ranks(STAGES, measure_pipeline)[0])
     return (
-        f"The next step is that of a pipeline in a plain loop, with {MICROBATCHES} microbatches of"
-        f" {KIB} KiB. Sleeps of {1000 * FORWARD_SECONDS:g} and {1000 * BACKWARD_SECONDS:g} ms"
-        f" ±{JITTER:.0%} stand for the forward and backward passes. Only two adjacent stages call"
-        " `exchange.permute`, with both directions in one call. The baseline posts the same"
-        f" messages directly on gloo, with the receive first.\n\n{table}"
+        f"The next table times one pipeline step in a custom training loop, with {MICROBATCHES}"
+        f" microbatches of {KIB} KiB each. We simulate the forward and backward passes by sleeping"
+        f" for {1000 * FORWARD_SECONDS:g} and {1000 * BACKWARD_SECONDS:g} ms (±{JITTER:.0%}). Each"
+        " `exchange.permute` call involves just two adjacent stages and handles both directions."
+        " The baseline posts the same messages directly on gloo, starting with the"
+        f" receive.\n\n{table}"
     )

@@ -157,13 +157,13 @@ def report() -> str:
     for form in ("ids", "loader"):
         title = f"{IMAGES:,} records with up to {MAX_BOXES} boxes, `{form}=`"
         results[title] = run_ranks(2, partial(measure_records, form))[0]
-    sentences = [f"The narrow rows have {ROWS * ROW_BYTES / 2**20:.0f} MiB in total."]
+    sentences = [f"The narrow rows take up {ROWS * ROW_BYTES / 2**20:.0f} MiB in total."]
     for dst in (None, 0):
         title = f"{ROWS:,} rows of {ROW_BYTES} bytes, `dst={dst}`"
         results[title] = run_ranks(2, measure_rows, dst)[0]
         first, second = run_ranks(2, measure_memory, dst, equalize=False)
         sentences.append(
-            f"With `dst={dst}`, the call adds {first:.0f} MiB to the peak memory of rank 0,"
+            f"With `dst={dst}`, the call increases peak memory by {first:.0f} MiB on rank 0"
             f" and {second:.0f} MiB on rank 1."
         )
     return format_results(results) + "\n\n" + "\n".join(sentences)

@@ -77,4 +77,4 @@ def report() -> str:
         ax.yaxis.set_major_formatter("{x:g}")
         ax.set(xlabel="ranks", ylabel=("messages", "KiB")[column] + " sent per rank")
     save_plot(figure, "scale.svg")
-    return "![Messages and KiB sent per rank and call, on 2 to 1,024 ranks](images/scale.svg)"
+    return "![Messages and KiB sent per rank in one call, on 2 to 1,024 ranks](images/scale.svg)"

@@ -42,9 +42,10 @@ BATCH_SIZE = 32
 WIDTHS = {"512 B": 4, "1 MiB": 8192}  # Batch size in bytes -> features per sample.
 PLACES = {SAME_HOST: "same host", OVER_GLOO: "gloo"}
 POLICY_TEXT = (
-    "The next row shows what `SCHED_BATCH` gains when the ranks occupy all cores. Its first three"
-    " columns have Linux's default policy, as an ordinary job does. In the last two columns, all"
-    " threads have `SCHED_BATCH`, as after `chrt -b 0 python train.py`."
+    "The next table shows how much `SCHED_BATCH` helps when the ranks occupy every core. The first"
+    " three columns use Linux's default scheduling policy, like a normal job. In the last two,"
+    " every thread runs under `SCHED_BATCH`, as it would if you launched with `chrt -b 0 python"
+    " train.py`."
 )
 
 direct_swap: Callable[[Tensor, Tensor], Pair] = direct.Swap.apply

@@ -1,1 +1,1 @@
-"""The Sphinx extensions of this site."""
+"""Custom Sphinx extensions for the documentation site."""

@@ -1,7 +1,7 @@
-"""Shows each file in ``examples`` as a page, and leads the links to these files there.
+"""Generates a page for each file in ``examples``, and points links to those files at the pages.
 
-The pages are written to ``docs/examples`` at the start of a build. Their suffix is ``.myst``, which
-keeps them apart from the Markdown that is written by hand. Git ignores them.
+The pages are written to ``docs/examples`` at the start of each build and are ignored by Git. They
+use the ``.myst`` suffix to distinguish them from hand-written Markdown.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ LINK_TO_EXAMPLE = re.compile(r"(?:\.\./)*examples/(?P<name>\w+)\.(?:py|ipynb)")
 
 
 class Page(NamedTuple):
-    """The Markdown of an example, and its line in the list of examples."""
+    """An example's Markdown page, plus the summary shown for it in the list of examples."""
 
     summary: str
     text: str
@@ -37,7 +37,7 @@ def _code_block(language: str, code: str) -> str:
 
 
 def _page_of_script(path: Path) -> Page:
-    """Return the docstring as text, followed by the rest of the file as code."""
+    """Render a script as a page, with its docstring as prose and the rest as a code block."""
     source = path.read_text(encoding="utf-8")
     module = ast.parse(source)
     docstring = ast.get_docstring(module, clean=False)
@@ -56,7 +56,7 @@ def _page_of_script(path: Path) -> Page:
 
 
 def _page_of_notebook(path: Path) -> Page:
-    """Return the cells with their saved output. The first cell's heading becomes the summary."""
+    """Render a notebook's cells and saved output, using the first heading as the summary."""
     parts = []
     for cell in json.loads(path.read_text(encoding="utf-8"))["cells"]:
         source = "".join(cell["source"])
@@ -79,7 +79,7 @@ def _page(path: Path) -> Page:
 
 
 def write_pages(app: Sphinx) -> None:
-    """Write a page for each example, and delete those of examples that no longer exist."""
+    """Write a page for each example, and delete any pages left over from removed examples."""
     directory = Path(app.srcdir) / "examples"
     for old_page in directory.glob(f"*{SUFFIX}"):
         old_page.unlink()
@@ -88,15 +88,15 @@ def write_pages(app: Sphinx) -> None:
 
 
 class ExampleList(SphinxDirective):
-    """Lists the examples that are named in its body, and adds them to the navigation.
+    """A directive that lists the given examples and adds them to the site navigation.
 
-    Sphinx warns about an example that is in no list.
+    Put one file name on each line of the body. Sphinx warns if an example isn't listed anywhere.
     """
 
     has_content = True
 
     def run(self) -> list[nodes.Node]:
-        """Return a line on each example, and a hidden table of contents."""
+        """Return a bullet point for each example, followed by a hidden table of contents."""
         paths = [EXAMPLES / name for name in self.content]
         lines = []
         for path in paths:
@@ -107,7 +107,7 @@ class ExampleList(SphinxDirective):
 
 
 def redirect_links(_app: Sphinx, doctree: nodes.document) -> None:
-    """Replace the links to files in ``examples``, which would be downloads, by links to pages."""
+    """Make links to example files open the generated page instead of downloading the file."""
     links = [*doctree.findall(addnodes.download_reference), *doctree.findall(addnodes.pending_xref)]
     for link in links:
         match = LINK_TO_EXAMPLE.fullmatch(link["reftarget"])
@@ -129,4 +129,5 @@ def setup(app: Sphinx) -> None:
     app.add_source_suffix(SUFFIX, "markdown")
     app.add_directive("examples", ExampleList)
     app.connect("builder-inited", write_pages)
-    app.connect("doctree-read", redirect_links, priority=100)  # Before Sphinx collects downloads.
+    # Use a low priority number so that this runs before Sphinx collects the downloadable files.
+    app.connect("doctree-read", redirect_links, priority=100)

@@ -1,17 +1,19 @@
-"""Turns inline code that names a part of the library into a link to its entry in the reference.
+"""Automatically links API names in inline code to their entries in the API reference.
 
-The Markdown stays plain, so it also reads well on GitHub. A wrong link is worse than a missing one,
-so the code must be a name or a call of a name, and the name must be unmistakable:
+This keeps link markup out of the Markdown, so it also reads well on GitHub. A wrong link is worse
+than a missing one, so we only link code that's a name or a call, and only if it's unambiguous:
 
-- A **dotted name** must be the end of the full name of exactly one entry, as ``Exchange.join`` and
-  ``nn.ClipLoss`` are, and ``torch.gather`` and ``Trainer.fit`` are not. ``exchange.shift`` and
-  ``self.ring.shift`` stand for ``Exchange.shift``.
-- A **bare name** must be that of a class, a function or a member of ``Exchange``, and contain an
-  underscore or a capital letter. A plain word such as ``exchange`` or ``gather`` may well be a
-  variable or a function of torch. The constants below list the exceptions.
-- Code that follows a possessive, as in "open_clip's ``ClipLoss``", belongs to someone else.
+- A **dotted name** must match the end of exactly one entry's fully qualified name. For example,
+  ``Exchange.join`` and ``nn.ClipLoss`` are linked, but ``torch.gather`` and ``Trainer.fit`` aren't.
+  ``exchange.shift`` and ``self.ring.shift`` are treated as ``Exchange.shift``.
+- A **bare name** must refer to a class, a function or an ``Exchange`` member, and must contain an
+  underscore or a capital letter. A plain word like ``exchange`` or ``gather`` could easily be a
+  variable or a PyTorch function. The constants below list the exceptions to this rule.
+- Code that follows a possessive, like "open_clip's ``ClipLoss``", is assumed to refer to another
+  library and isn't linked.
 
-To get a link for a name that these rules leave alone, write ``exchange.gather`` for ``gather``.
+If these rules skip a name that you want linked, qualify it, e.g. write ``exchange.gather`` instead
+of ``gather``.
 """
 
 from __future__ import annotations
@@ -31,33 +33,35 @@ if TYPE_CHECKING:
 NAME_OR_CALL = re.compile(r"(?:self\.)?(?P<name>\w+(?:\.\w+)*)(?P<arguments>\(.*\))?")
 POSSESSIVE = re.compile(r"['\u2019]s\s$")
 
-# The guides always give these names to instances of these classes.
+# Variable names that the guides use by convention, mapped to the variable's class.
 CLASS_OF_VARIABLE = {
     "exchange": "Exchange",
     "ring": "Exchange",
     "pending": "Pending",
     "local_params": "RankLocalParameters",
 }
-# These plain words have no other meaning in the guides.
+# Plain words that are safe to link, because the guides only use them to refer to our API.
 OUR_WORDS = {"join", "shift", "simulate"}
-# These pages document another join or shift.
+# Don't link OUR_WORDS on these pages, which document a different `join` or `shift`.
 PAGES_WITHOUT_OUR_WORDS = {"reference/functional", "reference/integration", "reference/topology"}
-# torch.distributed has functions of the same names.
+# These names are ambiguous, because torch.distributed also uses them.
 SHARED_NAMES = {"all_gather", "all_reduce", "all_to_all", "reduce_scatter"}
-# These modules repeat the names of open_clip or of the methods, or have very general names.
+# Names in these modules are only linked when qualified, because they're either very generic or
+# also used by open_clip or by Exchange's methods.
 MODULES_WITHOUT_BARE_NAMES = ("collectives.compat.", "collectives.functional.")
-# This page quotes other libraries, which also have a ClipLoss or an all_gather.
+# Don't link bare names on this page. It discusses other libraries that also have a ClipLoss or an
+# all_gather.
 PAGES_WITHOUT_BARE_NAMES = {"alternatives"}
-# On these pages, a call such as gather(tree, dst) is always ours.
+# On these pages, a call like gather(tree, dst) always refers to one of our operations.
 PAGES_OF_OPERATIONS = {"operations", "reference/operations"}
 
 
 def find_entry(code: str, entries: Collection[str], page: str) -> str | None:
-    """Return the entry that a piece of inline code names, or ``None`` if there is any doubt.
+    """Return the API entry that inline code refers to, or ``None`` if there's no clear match.
 
     Args:
         code: The text between the backticks.
-        entries: The full names in the reference, such as ``collectives.Exchange.shift``.
+        entries: The fully qualified names in the reference, e.g. ``collectives.Exchange.shift``.
         page: The page that contains the code, such as ``howto/lightning``.
     """
     match = NAME_OR_CALL.fullmatch(code)
@@ -69,7 +73,7 @@ def find_entry(code: str, entries: Collection[str], page: str) -> str | None:
         first, _, rest = name.partition(".")
         owner = CLASS_OF_VARIABLE.get(first, first)
         candidates = [entry for entry in entries if f".{entry}".endswith(f".{owner}.{rest}")]
-    elif code.startswith("self."):  # This is an attribute of the reader's own class.
+    elif code.startswith("self."):  # An attribute of the user's class, not part of our API.
         return None
     elif _is_unmistakable(name, page, is_call=match["arguments"] is not None):
         candidates = [entry for entry in entries if _bare_name(entry) == name]
@@ -90,7 +94,7 @@ def _is_unmistakable(name: str, page: str, *, is_call: bool) -> bool:
 
 
 def _bare_name(entry: str) -> str | None:
-    """Return the last part of an entry's name, if the guides may use it on its own."""
+    """Return an entry's unqualified name, or ``None`` if it's only linked when qualified."""
     *_, owner, name = f".{entry}".split(".")
     is_member_of_other_class = owner[:1].isupper() and owner != "Exchange"
     if is_member_of_other_class or entry.startswith(MODULES_WITHOUT_BARE_NAMES):
@@ -99,7 +103,11 @@ def _bare_name(entry: str) -> str | None:
 
 
 def _can_become_link(code: nodes.Element, anchor: str) -> bool:
-    """Return whether code is ours, and outside of headings, links and the entry that it names."""
+    """Return whether this inline code can be linked, given where it appears.
+
+    We skip code that follows a possessive, since it refers to another library. We also skip code
+    inside a heading, a signature, an existing link, or the entry that the link would point to.
+    """
     before = code.previous_sibling()
     if before is not None and POSSESSIVE.search(before.astext()):
         return False
@@ -114,7 +122,7 @@ def _can_become_link(code: nodes.Element, anchor: str) -> bool:
 
 
 def add_links(app: Sphinx, doctree: nodes.document, page: str) -> None:
-    """Wrap the inline code of a page in links."""
+    """Link the API names in a page's inline code to their reference entries."""
     objects = app.env.domains.python_domain.objects
     entries = {name: entry for name, entry in objects.items() if not entry.aliased}
     for code in list(doctree.findall(nodes.literal)):

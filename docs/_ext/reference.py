@@ -1,4 +1,4 @@
-"""Adds types, summary tables and the operations' source links to what autodoc generates."""
+"""Extends autodoc's output with types, summary tables and source links for the operations."""
 
 from __future__ import annotations
 
@@ -29,34 +29,36 @@ if TYPE_CHECKING:
 
 # ---- types ---------------------------------------------------------------------------------------
 
-# Sphinx shows only the last part of a name that starts with a tilde.
+# Regex substitutions that control how types are displayed. If a name starts with a tilde, Sphinx
+# only shows its last component.
 SPELLINGS = {
     r"~(typing|collections\.abc)\.": "",
     r"Callable\[\[\.\.\.\]": "Callable[...",
     r"~torch\.device": "torch.device",
-    r"~networkx\.[a-z.]+": "networkx.",  # It also has a class Graph.
+    r"~networkx\.[a-z.]+": "networkx.",  # Keep the prefix, since we also have a Graph class.
     r"~?numpy\.ndarray\[.*\]": "numpy.ndarray",
     r"_LightningTrainer": "_Trainer",
-    r"~adapters\.\w+\._": "",  # A protocol such as _Fabric stands for the class of that name.
-    r"~[\w.]+\.([A-Z])\b": r"\1",  # This is a type variable.
+    r"~adapters\.\w+\._": "",  # Show a protocol like _Fabric as the class it describes.
+    r"~[\w.]+\.([A-Z])\b": r"\1",  # Show type variables without their module.
 }
 
 
 @cache
 def _names_for_annotations(module_name: str) -> dict[str, object]:
-    """Return the names that a type checker sees in a module.
+    """Return a module's namespace, including the names that only exist for type checkers.
 
-    Autodoc cannot evaluate annotations whose names are imported under ``TYPE_CHECKING``. It would
-    show a private alias such as ``Axis`` instead of ``str | int | None``.
+    Autodoc can't evaluate annotations that use names imported under ``TYPE_CHECKING``. Without
+    these names, it would show a private alias like ``Axis`` instead of ``str | int | None``.
     """
     module = sys.modules[module_name]
-    names = {"ProcessGroup": ProcessGroup, **vars(module)}  # Aliases refer to it by its name.
+    # Always include ProcessGroup, because type aliases use it as a forward reference.
+    names = {"ProcessGroup": ProcessGroup, **vars(module)}
     for statement in ast.parse(inspect.getsource(module)).body:
         if isinstance(statement, ast.If) and ast.unparse(statement.test) == "TYPE_CHECKING":
             for line in statement.body:
                 _execute(line, names, module.__package__)
 
-    # Module says more to a reader than a type variable M that is bound to it.
+    # Replace type variables with their bounds, since `Module` is more informative than `M`.
     for name, value in names.items():
         if isinstance(value, TypeVar) and isinstance(value.__bound__, type):
             names[name] = value.__bound__
@@ -64,23 +66,23 @@ def _names_for_annotations(module_name: str) -> dict[str, object]:
 
 
 def _execute(line: ast.stmt, names: dict[str, object], package: str | None) -> None:
-    """Run a line from under ``TYPE_CHECKING``, unless it needs a package that is not installed."""
+    """Run a statement from a ``TYPE_CHECKING`` block, skipping it if a package is missing."""
     try:
         exec(ast.unparse(line), names)
     except ImportError:
         if isinstance(line, ast.ImportFrom) and line.level > 0:
-            # Our other module also defines these names only for type checkers.
+            # The module we're importing from also defines these names under TYPE_CHECKING.
             other_module = resolve_name("." * line.level + (line.module or ""), package)
             for alias in line.names:
                 names[alias.name] = _names_for_annotations(other_module)[alias.name]
 
 
 def _format_type(annotation: object, module_name: str) -> str:
-    """Return an annotation with its aliases expanded, in the form from which Sphinx makes links."""
+    """Expand the aliases in an annotation, and format it so that Sphinx can link the types."""
     if annotation is inspect.Signature.empty:
         return ""
     holder = SimpleNamespace(__annotations__={"value": annotation})
-    with suppress(NameError, TypeError):  # What only a type checker understands stays as written.
+    with suppress(NameError, TypeError):  # If it can't be evaluated at runtime, leave it as is.
         annotation = get_type_hints(holder, _names_for_annotations(module_name))["value"]
     text = stringify_annotation(annotation, "smart")
     for pattern, replacement in SPELLINGS.items():
@@ -97,10 +99,10 @@ def add_types(
     untyped: str | None,
     _return_type: str | None,
 ) -> tuple[str, str] | None:
-    """Return the parameters and the return type of an entry. Overloads are not shown."""
+    """Return an entry's annotated parameter list and return type, ignoring any overloads."""
     if not untyped or kind not in ("class", "function", "method"):
         return None
-    if kind == "class" and untyped == "()":  # A page writes this to hide a private constructor.
+    if kind == "class" and untyped == "()":  # Pages use "()" to hide a private constructor.
         return "", ""
 
     declared = inspect.signature(documented)
@@ -118,7 +120,7 @@ def add_types(
 def add_type_of_property(
     _app: Sphinx, _kind: str, _name: str, documented: object, _options: object, lines: list[str]
 ) -> None:
-    """Append the type to the docstring of a property, which has no signature to show it."""
+    """Append a property's type to its docstring, since there's no signature to show it in."""
     if isinstance(documented, property) and documented.fget is not None:
         annotation = inspect.signature(documented.fget).return_annotation
         lines += ["", f":rtype: {_format_type(annotation, documented.fget.__module__)}"]
@@ -128,12 +130,12 @@ def add_type_of_property(
 
 
 class Summary(SphinxDirective):
-    """A table of the entries on this page, or of the members of the class that is its argument."""
+    """A directive that lists this page's entries in a table, or a class's members if given one."""
 
     optional_arguments = 1
 
     def run(self) -> list[nodes.Node]:
-        """Return an empty table, because the entries further down have not been read yet."""
+        """Return an empty placeholder table, since the entries below haven't been parsed yet."""
         columns = [nodes.colspec(colwidth=1), nodes.colspec(colwidth=2)]
         body = nodes.tbody(summary_of="".join(self.arguments))
         group = nodes.tgroup("", *columns, body, cols=2)
@@ -141,7 +143,7 @@ class Summary(SphinxDirective):
 
 
 def fill_summaries(_app: Sphinx, doctree: nodes.document) -> None:
-    """Give each summary table a row per entry, with the first paragraph of its docstring."""
+    """Fill in the summary tables with each entry's name and first docstring paragraph."""
     tables = [body for body in doctree.findall(nodes.tbody) if "summary_of" in body]
     for table in tables:
         for signature, content in doctree.findall(addnodes.desc):
@@ -164,7 +166,11 @@ def _first_paragraph(content: nodes.Element) -> list[nodes.Element]:
 
 
 def find_source(_app: Sphinx, module_name: str) -> tuple[str, dict[str, tuple[str, int, int]]]:
-    """Return a module's code and its definitions, among which ``shift`` is ``Exchange.shift``."""
+    """Return a module's source code and the location of each definition, for viewcode.
+
+    Operations like ``shift`` are defined as module-level functions, so we also list them under
+    their method names (``Exchange.shift``).
+    """
     analyzer = ModuleAnalyzer.for_module(module_name)
     analyzer.analyze()
     definitions = dict(analyzer.tags)
@@ -178,7 +184,7 @@ def find_source(_app: Sphinx, module_name: str) -> tuple[str, dict[str, tuple[st
 def remove_links_from_source(
     _app: Sphinx, page: str, _template: str, context: dict[str, str], _doctree: object
 ) -> None:
-    """Remove viewcode's links back to the entries, which are dead if two packages share a file."""
+    """Remove viewcode's links back to the docs, which break when two packages share a file."""
     if page.startswith("_modules/"):
         context["body"] = re.sub(r'<a class="viewcode-back".*?</a>\n?', "", context["body"])
 
