@@ -166,8 +166,8 @@ def draw_call() -> None:
     heading = 'text-anchor="end" font-weight="bold"'
     parts.append(label(150, 92, "shift", BLUE, heading))
     parts.append(label(150, 236, "backward", ORANGE, heading))
-    parts.append(label(150, 120, "compare call keys", DARK, 'text-anchor="end"'))
-    parts.append(label(150, 264, "compare call keys", DARK, 'text-anchor="end"'))
+    parts.append(label(150, 120, "compare the calls", DARK, 'text-anchor="end"'))
+    parts.append(label(150, 264, "compare the calls", DARK, 'text-anchor="end"'))
 
     for left, right in pairwise(columns):
         middle = (left + right) / 2
