@@ -283,10 +283,10 @@ def _token_names(arguments: CallArguments) -> list[str]:
 
 @disable_compile
 def _ignoring_documents(arguments: CallArguments) -> CallArguments:
-    """Stop transformers from separating packed documents just because we disabled the cache.
+    """Add an all-ones mask, so that disabling the cache doesn't change which tokens can attend.
 
-    transformers only looks for packed documents when there's no cache and no mask, so passing an
-    all-ones mask preserves the original behavior.
+    When there's no cache and no mask, transformers detects packed documents from ``position_ids``
+    and blocks attention between them. The user's call had a cache, so that must not happen here.
     """
     if arguments.get("position_ids") is None or arguments.get("attention_mask") is not None:
         return arguments
