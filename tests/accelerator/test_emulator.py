@@ -609,6 +609,28 @@ def test_connections_are_made_once_and_at_their_first_use(rank: int) -> None:
     assert cuda_emulator.communicators() == [Communicator(3, True, 1, 1, memory + RING, 32)]
 
 
+@accelerator.ranks(3)
+def test_receives_in_a_batch_progress_independently(rank: int) -> None:
+    def run(function: Callable[..., Any], x: Tensor, peer: int) -> None:
+        for work in dist.batch_isend_irecv([dist.P2POp(function, x, peer)]):
+            work.wait()
+
+    dist.barrier()
+    first, second = full(rank), full(rank)
+    # Rank 0's message is only sent after rank 2 has accepted rank 1's, which it lists second.
+    if rank == 0:
+        run(dist.irecv, first, 1)
+        run(dist.isend, second, 2)
+    elif rank == 1:
+        run(dist.isend, first, 2)
+        run(dist.isend, second, 0)
+    else:
+        receives = [dist.P2POp(dist.irecv, first, 0), dist.P2POp(dist.irecv, second, 1)]
+        for work in dist.batch_isend_irecv(receives):
+            work.wait()
+    assert [first[0].item(), second[0].item()] == [[1, 0], [1, 1], [0, 1]][rank]
+
+
 @accelerator.ranks(1, 3)
 def test_bytes_moved_are_those_of_a_ring(world_size: int) -> None:
     def moved(collective: Callable[..., object], *arguments: object) -> int:

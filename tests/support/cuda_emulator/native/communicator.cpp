@@ -18,6 +18,8 @@ namespace {
 
 namespace fs = std::filesystem;
 
+bool exists(const std::string& file) { return access(file.c_str(), F_OK) == 0; }
+
 void put(const std::string& file, const std::string& data) {
   std::string draft = file + ".draft";
   std::ofstream(draft) << data;
@@ -152,18 +154,30 @@ Communicator::Transfer Communicator::post(const Call& call) {
   return transfer;
 }
 
-// NCCL runs a kernel's calls concurrently, so start all the sends before blocking on any receive.
+// NCCL's calls within a group progress independently, so start all the sends before receiving
+// anything, and accept messages in whichever order they arrive.
 void Communicator::execute(const std::vector<Transfer>& transfers) const {
   for (const auto& [call, outgoing, incoming] : transfers) {
     std::string message = call.signature + "\n";
     message.append(static_cast<const char*>(call.input), call.input_bytes);
     for (const auto& file : outgoing) put(file, message);
   }
+  std::set<std::string> pending;
+  for (const auto& transfer : transfers)
+    pending.insert(transfer.incoming.begin(), transfer.incoming.end());
+  std::map<std::string, std::string> received;
+  wait_until([&] {
+    std::erase_if(pending, [&](const std::string& file) {
+      if (exists(file)) received[file] = take(file);
+      return received.contains(file);
+    });
+    return pending.empty();
+  });
   for (const auto& [call, outgoing, incoming] : transfers) {
     std::string header = call.signature + "\n";
     std::vector<std::string> payloads;
     for (const auto& file : incoming) {
-      std::string message = take(file);
+      const std::string& message = received[file];
       if (message.starts_with(header)) payloads.push_back(message.substr(header.size()));
     }
     if (payloads.size() < incoming.size()) {  // match_ends already reported the mismatch.
@@ -173,7 +187,7 @@ void Communicator::execute(const std::vector<Transfer>& transfers) const {
     }
   }
   for (const auto& transfer : transfers) {
-    for (const auto& file : transfer.outgoing) wait_for_file(file, /*should_exist=*/false);
+    for (const auto& file : transfer.outgoing) wait_until([&] { return !exists(file); });
   }
 }
 
@@ -189,17 +203,17 @@ std::string Communicator::post_message(const std::string& channel, Call::Kind di
 }
 
 std::string Communicator::take(const std::string& file) const {
-  wait_for_file(file, /*should_exist=*/true);
+  wait_until([&] { return exists(file); });
   std::ostringstream data;
   data << std::ifstream(file).rdbuf();
   unlink(file.c_str());
   return data.str();
 }
 
-void Communicator::wait_for_file(const std::string& file, bool should_exist) const {
+void Communicator::wait_until(const std::function<bool()>& is_done) const {
   // With dozens of ranks, polling too often would starve the rank we're waiting for of CPU time.
   int longest_sleep = std::max(2000, 16 * size * size);
-  for (int microseconds = 50; (access(file.c_str(), F_OK) == 0) != should_exist;) {
+  for (int microseconds = 50; !is_done();) {
     if (aborted) throw Aborted();
     usleep(microseconds);
     microseconds = std::min(2 * microseconds, longest_sleep);

@@ -69,7 +69,7 @@ class Communicator {
   std::string post_message(const std::string& channel, Call::Kind direction, int peer,
                            const std::string& signature);
   std::string take(const std::string& file) const;
-  void wait_for_file(const std::string& file, bool should_exist) const;
+  void wait_until(const std::function<bool()>& is_done) const;
 
   Clock last_launch_;  // A communicator's kernels run in order, even on different streams.
   std::set<std::string> connected_collectives_;
