@@ -346,7 +346,10 @@ def describe_shards(name: str, value: dict[str, Any]) -> str:
 
 
 def first_replica(value: dict[str, Any]) -> Any:
-    """Return the first independent replica's value, for when we're only running one replica."""
+    """Pick the first model from an ``independent_replicas`` checkpoint, and warn about it.
+
+    The checkpoint has a separately trained model for each rank, but this process only loads one.
+    """
     warnings.warn(
         f"the checkpoint has {value['num_shards']} independent replicas, of which the first is"
         " loaded; to choose one, load read_checkpoint(path)[rank]",

@@ -16,8 +16,8 @@ if TYPE_CHECKING or find_name_clash() is None:
     from adapters.lightning import LightningAdapter
     from adapters.raw_ddp import RawDDPAdapter
 
-    # Also register the modules as `collectives.adapters.*`. A project that shadows `adapters` uses
-    # those names in its pickles, and we need to be able to load them.
+    # Also register the modules as `collectives.adapters.*`. A project with its own `adapters`
+    # package imports ours under those names, so its pickles refer to them.
     for _name, _module in list(sys.modules.items()):
         if _name.startswith("adapters."):
             sys.modules[f"collectives.{_name}"] = _module

@@ -215,7 +215,11 @@ class _Substitute:
         self.when_pickled = when_pickled
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        """Call the function. A shallow copy keeps this object, so it has to be callable."""
+        """Call the function.
+
+        ``copy.copy`` doesn't unwrap the placeholder, so a shallow copy of the function's owner ends
+        up calling this object instead.
+        """
         return self.function(*args, **kwargs)
 
     def __deepcopy__(self, memo: dict[int, object]) -> Callable[..., Any]:
