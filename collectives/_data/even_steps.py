@@ -92,10 +92,9 @@ def even_steps(
         mode: With ``"min_size"``, the loop ends as soon as any rank runs out of batches. With
             ``"max_size"``, it continues until every rank has run out. A rank with no batches left
             gets ``None`` and must still participate in the step's exchanges, e.g. with an empty
-            batch.
-            In this mode, a loader over an ``IterableDataset`` has no ``len()``. A Trainer skips the
-            training step when the batch is ``None``, so use ``"min_size"`` for its training loader.
-            The names match the modes of Lightning's ``CombinedLoader``.
+            batch. In this mode, a loader over an ``IterableDataset`` has no ``len()``. A Trainer
+            skips the training step when the batch is ``None``, so use ``"min_size"`` for its
+            training loader. The names match the modes of Lightning's ``CombinedLoader``.
 
     Returns:
         An iterable over the batches, which also exposes ``loader``'s attributes.
