@@ -56,13 +56,19 @@ def rank_error(
     *,
     kind: type[CollectivesError] = ArgumentError,
 ) -> CollectivesError:
-    """Return an exception with the message ``operation: problem (rank r of n); hint``.
+    """Return an exception with the message ``operation: problem (rank r of n). Hint``.
 
-    ``where`` is anything with a ``rank`` and a ``size``, such as an Exchange.
+    Args:
+        where: Anything with a ``rank`` and a ``size``, such as an Exchange.
+        operation: The call that failed, by the name the user knows it by.
+        problem: What went wrong, with the values. Start in lowercase and omit the final period.
+        hint: How to fix it, in full sentences. For three or more fixes, use a list with one per
+            line, starting with the most likely.
+        kind: The exception class.
     """
     message = f"{operation}: {problem} {at_rank(where)}"
     if hint:
-        message = f"{message}; {hint}"
+        message = f"{message}. {hint}"
     return kind(message)
 
 
