@@ -301,9 +301,9 @@ def step_of_guide(containing: str) -> Any:
 
 
 ADVICE = {
-    "fine-tuning": "the outermost LightningModule has a LightningAdapter(self)",
+    "fine-tuning": "create LightningAdapter(self) in the outermost LightningModule",
     "shared exchange": "zero = exchange.join(torch.zeros(()))",
-    "kept loss": "Join a loss that is kept for a later batch where you compute it",
+    "kept loss": "for a later batch, call join on it as soon as you compute it",
 }
 
 

@@ -209,7 +209,7 @@ def test_exiting_the_loop_before_an_exchange_raises_by_the_next_step(
         call()
 
     # The peers of an unsized loader are agreeing on the next step, so the operations differ.
-    detail = "Break out of an even_steps loop" if sized else r"is in .*even_steps\("
+    detail = "break out of an even_steps loop" if sized else r"is in .*even_steps\("
     with pytest.raises(ExchangeMismatch, match=rf"(?s)(?=.*iteration {stop}).*{detail}"):
         simulate(size, program, [1])
     assert max(completed) == stop + 1

@@ -249,7 +249,7 @@ def backward_per_microbatch(adapter: Adapter, warmup: int) -> Tensor | None:
 
 def test_autograd_runs_one_microbatch_at_a_time_but_not_1f1b() -> None:
     assert simulate(2, backward_per_microbatch, 0) == [33, 22]
-    message = "has skipped a backward exchange"
+    message = "skipped a backward exchange"
     assert message in (ROOT / PAGE).read_text("utf-8")
     with pytest.raises(ExchangeMismatch, match=message):
         simulate(2, backward_per_microbatch, 1)
