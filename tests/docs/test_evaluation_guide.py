@@ -18,6 +18,8 @@ from tests.support.lightning_runners import make_runtime
 
 pytestmark = pytest.mark.filterwarnings("ignore:::lightning")
 
+PAGE = "docs/howto/evaluation.md"
+
 # Neither 2 nor 3 ranks divide 7 samples, and the sampler's padding would change the AUROC.
 LABELS = torch.tensor([1, 0, 0, 1, 1, 0, 1])
 BEST_SCORES = torch.tensor([-3.0, 0.5, -1.0, 1.0, 2.0, -2.0, 3.0])
@@ -26,8 +28,9 @@ X = torch.stack([-BEST_SCORES, BEST_SCORES, torch.arange(7.0)], dim=1)
 
 def load_example(name: str) -> Any:
     namespace: dict[str, Any] = {}
-    for _, code in docs.blocks("docs/howto/evaluation.md"):
-        exec(code, namespace)
+    for language, code in docs.blocks(PAGE):
+        if language == "python":
+            exec(code, namespace)
     return namespace[name]
 
 
@@ -59,6 +62,13 @@ class Foreign(lightning.LightningModule):
 
     def configure_optimizers(self) -> torch.optim.Optimizer:
         return torch.optim.SGD(self.parameters(), lr=0)
+
+
+@pytest.mark.slow
+def test_opening_script(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("evaluate.py").write_text(docs.script(PAGE, "evaluate.py"))
+    assert dict(docs.blocks(PAGE))["text"] in docs.run_command("python evaluate.py")
 
 
 @pytest.mark.sample("ranks=2")

@@ -6,6 +6,7 @@ import re
 from collections.abc import Callable
 from copy import deepcopy
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -21,7 +22,7 @@ from collectives.errors import ExchangeMismatch
 from collectives.nn import ClipLoss, global_mean
 from collectives.testing import simulate
 from tests.support.custom_loss import PAGE, RECIPES, check_recipe, diagonal_loss, load_guide
-from tests.support.docs import ROOT
+from tests.support.docs import ROOT, run_command, script
 from tests.support.lightning_runners import make_runtime
 
 guide = load_guide()
@@ -29,6 +30,15 @@ guide = load_guide()
 
 def on_two_ranks(function: Callable[[Exchange], Tensor]) -> Tensor:
     return torch.stack(simulate(2, lambda adapter: function(Exchange(Ring, adapter))))
+
+
+@pytest.mark.slow
+def test_opening_script(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("train_embedder.py").write_text(script(PAGE, "train_embedder.py"))
+    run_command("python train_embedder.py")
+    (checkpoint,) = tmp_path.rglob("*.ckpt")
+    assert torch.load(checkpoint)["global_step"] == 4  # 64 samples in global batches of 16.
 
 
 @pytest.mark.parametrize("sizes", [[6, 1], [4, 0, 3], [0, 1, 4, 2, 0]], ids=str)
