@@ -36,37 +36,40 @@ def main() -> None:
     parser.add_argument(
         "suites",
         nargs="*",
-        help=f"any of {TIMED_SUITES}, which are the default, or of {COUNTED_SUITES}",
+        help=f"timed suites to run from {TIMED_SUITES} (default: all of them), or counted suites"
+        f" from {COUNTED_SUITES}",
     )
     parser.add_argument(
         "--gpu-report",
         type=Path,
         metavar="FILE",
-        help=f"run {GPU_SUITES} on the visible GPUs, and write their tables to this file",
+        help=f"run {GPU_SUITES} on the visible GPUs and write the results to this file",
     )
     parser.add_argument(
         "--tiny",
         action="store_true",
-        help="with --gpu-report, use sizes that only show whether the benchmarks run",
+        help="with --gpu-report, use tiny sizes just to check that the benchmarks run",
     )
     options = parser.parse_args()
 
     if options.gpu_report is None:
         if options.tiny:
-            parser.error("--tiny needs --gpu-report, because its results must not reach the docs")
+            parser.error(
+                "--tiny requires --gpu-report, so that its results don't end up in the docs"
+            )
         check_suites(parser, options.suites, known=TIMED_SUITES + COUNTED_SUITES)
         update_docs(options.suites or TIMED_SUITES)
         return
 
     check_suites(parser, options.suites, known=GPU_SUITES)
     if torch.cuda.device_count() == 0:
-        parser.error("no GPU is visible; `make bench` runs on CPUs")
+        parser.error("no GPU is visible. To run the benchmarks on CPU, use `make bench`.")
     os.environ[GPU_VARIABLE] = "1"
     if options.tiny:
         os.environ[TINY_VARIABLE] = "1"
     failed = write_gpu_report(options.suites or GPU_SUITES, options.gpu_report)
     if failed:
-        sys.exit(f"These suites failed, and the report has their errors: {', '.join(failed)}")
+        sys.exit(f"These suites failed (see the report for the errors): {', '.join(failed)}")
 
 
 def check_suites(
@@ -85,7 +88,7 @@ def run_suite(suite: str) -> str:
     module = import_module(f"benchmarks.suites.{suite}")
     text: str = module.report().strip()
     seconds = time.monotonic() - start
-    print(f"\n{text}\n\nFinished {suite} after {seconds:.0f} s.\n", flush=True)
+    print(f"\n{text}\n\nFinished {suite} in {seconds:.0f} s.\n", flush=True)
     return text
 
 
@@ -121,7 +124,7 @@ def write_gpu_report(suites: Sequence[str], file: Path) -> list[str]:
         try:
             text = run_suite(suite)
         except NotMeasuredError as error:
-            text = f"Skipped, because {error}."
+            text = f"Skipped because {error}."
         except Exception:  # noqa: BLE001 - An error is a result too, and other suites may still run.
             text = f"Failed.\n\n```text\n{traceback.format_exc()}```"
             print(text, file=sys.stderr)

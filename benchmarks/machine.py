@@ -31,12 +31,12 @@ def describe_gpu_machine() -> str:
     if topology := _topology():
         paragraphs.append(f"```text\n{topology}\n```")
     paragraphs.append(
-        "Each rank has one GPU, and uses NCCL. World sizes for which there are too few GPUs are"
-        " left out. A ratio is relative to the baseline, so lower is better."
-        " benchmarks/README.md explains the baselines."
+        "Each rank uses one GPU and communicates over NCCL. World sizes that need more GPUs than"
+        " this machine has are skipped. Ratios are relative to the baseline, so lower is better."
+        " See benchmarks/README.md for a description of the baselines."
     )
     if is_tiny():
-        paragraphs.append("**This run used `--tiny`, so its figures mean nothing.**")
+        paragraphs.append("**This run used `--tiny`, so the numbers are not meaningful.**")
     return "\n\n".join(paragraphs)
 
 

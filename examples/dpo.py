@@ -118,7 +118,7 @@ def train_single_process(name: str, pairs: Any, device: torch.device) -> History
             history.gradients = copy_gradients(policy)
         optimizer.step()
         history.losses.append(loss.item())
-        print(f"one process, step {step}: {loss.item():.6f}")
+        print(f"single process, step {step}: {loss.item():.6f}")
     return history
 
 
@@ -126,7 +126,7 @@ def compare(sharded: History, single: History) -> None:
     loss_error = max(abs(x / y - 1) for x, y in zip(sharded.losses, single.losses, strict=True))
     differences = [x - y for x, y in zip(sharded.gradients, single.gradients, strict=True)]
     error = nn.utils.get_total_norm(differences) / nn.utils.get_total_norm(single.gradients)
-    print(f"Relative difference: losses {loss_error:.0e}, gradients of the first step {error:.0e}")
+    print(f"Relative difference: losses {loss_error:.0e}, first-step gradients {error:.0e}")
 
 
 def main() -> None:
@@ -134,7 +134,7 @@ def main() -> None:
     parser.add_argument("--devices", type=int, default=2, help="number of ranks")
     parser.add_argument("--accelerator", default="cpu", help="cpu or gpu")
     parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct")
-    parser.add_argument("--seq-len", type=int, default=128, help="tokens of prompt and response")
+    parser.add_argument("--seq-len", type=int, default=128, help="prompt + response tokens")
     parser.add_argument("--pairs", type=int, default=2, help="number of preference pairs")
     parser.add_argument("--epochs", type=int, default=2, help="number of passes over the pairs")
     parser.add_argument("--no-compare", action="store_true", help="skip the single-process run")

@@ -153,7 +153,7 @@ class Report(L.Callback):
         expected = flat_gradient(reference)
         loss_error = abs(self.losses[0] / loss.item() - 1)
         grad_error = float((flat_gradient(model) - expected).norm() / expected.norm())
-        print(f"relative error against one process: loss {loss_error:.1e}, grad {grad_error:.1e}")
+        print(f"relative error vs. single process: loss {loss_error:.1e}, grad {grad_error:.1e}")
         if not (loss_error < 1e-4 and grad_error < 1e-4):
             raise RuntimeError("the distributed step does not match the single-process step")
 
@@ -173,7 +173,7 @@ class Report(L.Callback):
         figure = Figure(figsize=(9, 3.5), layout="constrained")
         left, right = figure.subplots(1, 2)
         left.plot(range(1, len(self.losses) + 1), self.losses)
-        left.set(xlabel="step", ylabel="InfoNCE loss of the global batch")
+        left.set(xlabel="step", ylabel="InfoNCE loss (global batch)")
         right.plot(list(self.accuracies), list(self.accuracies.values()), "o-")
         right.set(xlabel="step", ylabel="held-out top-1 accuracy (%)")
         figure.savefig(path, dpi=120)
@@ -186,13 +186,13 @@ def main() -> None:
     parser.add_argument("--accelerator", default="cpu", help="cpu or cuda")
     parser.add_argument("--groups", type=int, default=1, help="share negatives only within groups")
     parser.add_argument("--model", default="sentence-transformers/all-MiniLM-L6-v2")
-    parser.add_argument("--batch-size", type=int, default=8, help="per rank")
-    parser.add_argument("--chunk-size", type=int, default=4, help="texts per call of the encoder")
+    parser.add_argument("--batch-size", type=int, default=8, help="batch size per rank")
+    parser.add_argument("--chunk-size", type=int, default=4, help="texts per encoder call")
     parser.add_argument("--steps", type=int, default=30)
     parser.add_argument("--held-out", type=int, default=200, help="number of evaluation queries")
     args = parser.parse_args()
     if args.devices % args.groups:
-        parser.error("--groups must divide --devices")
+        parser.error("--devices must be a multiple of --groups")
 
     tokenizer = AutoTokenizer.from_pretrained(args.model)
     # Keep the encoder in eval mode, since its dropout masks wouldn't match the single-process run.

@@ -109,7 +109,9 @@ def train_single_process(epochs: int) -> MixtureOfExperts:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--accelerator", default="cpu", help="cpu or cuda")
-    parser.add_argument("--devices", type=int, default=2, help=f"a divisor of {BATCH_SIZE}")
+    parser.add_argument(
+        "--devices", type=int, default=2, help=f"number of ranks (must divide {BATCH_SIZE})"
+    )
     parser.add_argument("--epochs", type=int, default=4)
     args = parser.parse_args()
 
@@ -142,7 +144,7 @@ def main() -> None:
     actual = parameters_to_vector(MixtureOfExperts.load_from_checkpoint(WHOLE, "cpu").parameters())
     expected = parameters_to_vector(train_single_process(args.epochs).parameters())
     difference = (actual - expected).abs().max()
-    print(f"largest difference from one process: {difference:.1e}")
+    print(f"max difference from a single process: {difference:.1e}")
     assert difference < 1e-9
 
 

@@ -87,7 +87,7 @@ def train_single_process(model: nn.Module, images: Tensor, labels: Tensor, steps
             history.gradients = flat_gradients(model)
         optimizer.step()
         history.losses.append(loss.item())
-        print(f"one process, step {step}: {loss.item():.6f}")
+        print(f"single process, step {step}: {loss.item():.6f}")
     return history
 
 
@@ -95,13 +95,13 @@ def plot(photo: Tensor, mesh: Mesh, sharded: History, single: History) -> None:
     _, (left, right) = pyplot.subplots(1, 2, figsize=(10, 4.5), layout="constrained")
     rows, columns = mesh.shape
     left.imshow(photo.permute(1, 2, 0).clamp(0, 1), extent=(0, columns, rows, 0), aspect="auto")
-    left.set(title="The shard of each rank", xticks=range(columns), yticks=range(rows))
+    left.set(title="Each rank's shard", xticks=range(columns), yticks=range(rows))
     left.tick_params(length=0, labelleft=False, labelbottom=False)
     left.grid(color="white", linewidth=3)
     for rank in range(mesh.size):
         y, x = mesh.coords(rank)
         left.text(x + 0.5, y + 0.5, f"rank {rank}", ha="center", backgroundcolor="white")
-    right.plot(single.losses, label="one process")
+    right.plot(single.losses, label="single process")
     right.plot(sharded.losses, "o", label=f"{mesh.size} ranks")
     right.set(title="Training loss", xlabel="step", ylabel="cross-entropy")
     right.locator_params(axis="x", integer=True)
@@ -148,7 +148,7 @@ def main() -> None:
         single = train_single_process(original.to(device), images, labels, args.steps)
         loss_error = abs(sharded.losses[0] / single.losses[0] - 1)
         error = (sharded.gradients - single.gradients).norm() / single.gradients.norm()
-        print(f"Relative difference in step 0: loss {loss_error:.0e}, gradients {error:.0e}")
+        print(f"Relative difference at step 0: loss {loss_error:.0e}, gradients {error:.0e}")
         plot(photos[0], mesh, sharded, single)
         print("Saved fields.png")
 

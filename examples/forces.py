@@ -106,7 +106,7 @@ class ForceField(L.LightningModule):
         errors = mse_loss(-gradient, forces, reduction="none")
         loss = global_mean(errors.flatten(), self.exchange)  # The slabs differ in size.
         if self.global_step % 20 == 0:
-            self.print(f"step {self.global_step}: mean squared error of the forces {loss:.4f}")
+            self.print(f"step {self.global_step}: force MSE {loss:.4f}")
         return loss
 
     def on_train_end(self) -> None:
@@ -159,7 +159,7 @@ def main() -> None:
         expected = train_single_process(args.steps)
         weights = parameters_to_vector(model.parameters())
         difference = (weights - parameters_to_vector(expected.parameters())).abs().max()
-        print(f"largest difference from one process: {difference:.1e}")
+        print(f"max difference from a single process: {difference:.1e}")
         assert difference < 1e-9
 
 

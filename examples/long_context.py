@@ -100,7 +100,7 @@ def compare(sharded: History, single: History) -> None:
     loss_error = max(abs(x / y - 1) for x, y in zip(sharded.losses, single.losses, strict=True))
     differences = [x - y for x, y in zip(sharded.gradients, single.gradients, strict=True)]
     error = nn.utils.get_total_norm(differences) / nn.utils.get_total_norm(single.gradients)
-    print(f"Relative difference: losses {loss_error:.1e}, gradients of the first step {error:.1e}")
+    print(f"Relative difference: losses {loss_error:.1e}, first-step gradients {error:.1e}")
 
 
 def main() -> None:

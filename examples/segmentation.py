@@ -146,7 +146,7 @@ def train_single_process(
             for volumes, labels in DataLoader(val):
                 validation.update(model.eval()(volumes.to(device)), labels.to(device))
         history.metrics.append(validation.compute())
-        print(f"one process, {history.describe_epoch()}")
+        print(f"single process, {history.describe_epoch()}")
     return history
 
 
@@ -156,8 +156,8 @@ def plot(volume: Tensor, prediction: Tensor, ranks: int, sharded: History, singl
     left.imshow(volume[0, ..., size // 2], cmap="gray")
     left.contour(prediction.cpu(), levels=[0.5], colors="tab:orange")
     left.hlines([size * i // ranks - 0.5 for i in range(1, ranks)], -0.5, size - 0.5, "white")
-    left.set(title="A predicted slice, and the shards", xticks=[], yticks=[])
-    middle.plot(single.losses, label="one process")
+    left.set(title="Predicted slice with shard boundaries", xticks=[], yticks=[])
+    middle.plot(single.losses, label="single process")
     middle.plot(sharded.losses, ".", label=f"{ranks} ranks")
     middle.set(title="Training", xlabel="step", ylabel="Dice loss")
     middle.legend()
@@ -209,7 +209,7 @@ def main() -> None:
         )
         loss_error = abs(sharded.losses[0] / single.losses[0] - 1)
         error = (sharded.gradients - single.gradients).norm() / single.gradients.norm()
-        print(f"Relative difference in step 0: loss {loss_error:.0e}, gradients {error:.0e}")
+        print(f"Relative difference at step 0: loss {loss_error:.0e}, gradients {error:.0e}")
         plot(val[-1][0], module.prediction, args.devices, sharded, single)
         print("Saved segmentation.png")
 

@@ -105,7 +105,7 @@ def main() -> None:
     if fabric.is_global_zero:
         reference = train(fabric, None, args.steps)
         torch.testing.assert_close(model.state_dict(), reference.state_dict(), rtol=0, atol=1e-9)
-        print("the weights match those of one process to 1e-9")
+        print("the weights match a single process to within 1e-9")
         plot(reference, fabric.world_size)
 
 

@@ -28,8 +28,10 @@ def main() -> None:
     parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct")
     parser.add_argument("--seq-len", type=int, default=512)
     parser.add_argument("--steps", type=int, default=4)
-    parser.add_argument("--output", help="directory in which to save the trained model")
-    parser.add_argument("--unconverted", action="store_true", help="run the plain SFTTrainer")
+    parser.add_argument("--output", help="directory to save the trained model to")
+    parser.add_argument(
+        "--unconverted", action="store_true", help="run SFTTrainer without context parallelism"
+    )
     args = parser.parse_args()
 
     has_gpu = torch.cuda.is_available()

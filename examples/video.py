@@ -162,7 +162,7 @@ def train_single_process(
         optimizer.step()
         history.append(loss.item())
         if step % 50 == 0:
-            print(f"one process, step {step}: loss {history[-1]:.4f}")
+            print(f"single process, step {step}: loss {history[-1]:.4f}")
     return history
 
 
@@ -219,17 +219,17 @@ def main() -> None:
     frames = generate(original, coarse.to(device))
     ranks = f"{args.devices} ranks"
     strips = {
-        "The condition, from a clip that was not trained on": coarse[0, 0],
+        "Conditioning input, from a held-out clip": coarse[0, 0],
         f"Trained and generated on {ranks}": module.frames,
-        "Trained and generated in one process": frames,
+        "Trained and generated in a single process": frames,
     }
-    plot(strips, {"one process": losses, ranks: history.losses})
+    plot(strips, {"single process": losses, ranks: history.losses})
     print("Saved video.png")
 
     error = (module.frames - frames).abs().max().item()
-    print(f"largest difference from one process: {error:.0e} in pixels from -1 to 1")
+    print(f"max difference from a single process: {error:.0e} (pixel range: -1 to 1)")
     if not error < TOLERANCE:
-        raise SystemExit("The frames differ by more than rounding explains.")
+        raise SystemExit("The frames differ by more than rounding error.")
 
 
 if __name__ == "__main__":

@@ -474,7 +474,13 @@ _UNFUSED = _repeating_heads(
 # The (query count, key count) of each test sequence, keyed by is_causal. The counts deliberately
 # aren't multiples of any block size.
 _TEST_LENGTHS = {True: [(131, 131), (5, 5)], False: [(37, 150), (70, 3)]}
-_RESULT_NAMES = ("the output", "lse", "the query's gradient", "the key's", "the value's")
+_RESULT_NAMES = (
+    "the output",
+    "lse",
+    "the query's gradient",
+    "the key's gradient",
+    "the value's gradient",
+)
 
 
 class _CheckConfig(NamedTuple):

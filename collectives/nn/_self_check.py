@@ -55,9 +55,9 @@ def passes_self_check(
     _cached_results[key] = failure is None
     if failure is not None:
         warnings.warn(
-            f"{kernel} failed its self-check for {dtype} on {device}: {failure}. A slower kernel is"
-            " used instead, so results are not affected. Please report this, with the output of"
-            " `python -m collectives doctor`",
+            f"{kernel} failed its self-check for {dtype} on {device}: {failure}. Falling back to a"
+            " slower kernel, so your results are not affected. Please report this and include the"
+            " output of `python -m collectives doctor`.",
             KernelWarning,
             stacklevel=1,
         )
@@ -71,7 +71,7 @@ def _find_failure(device: torch.device, dtype: torch.dtype, compare: Comparison)
         try:
             for name, (actual, expected) in compare().items():
                 if actual.shape != expected.shape:
-                    return f"{name} has the shape {tuple(actual.shape)}"
+                    return f"{name} has unexpected shape {tuple(actual.shape)}"
                 error = _relative_error(actual, expected)
                 if not error <= tolerance:  # Written this way so that NaN also fails.
                     return f"{name} has a relative error of {error:.2g}"

@@ -95,9 +95,9 @@ def gradient_cache(encoder: Callable[..., T], /, *args: Any, chunk_size: int, **
         raise cache_error(f"chunk_size must be a positive integer, got {chunk_size!r}")
     if is_capturing():
         raise cache_error(
-            "a CUDA graph is being captured, and its replays could not restore the random state of"
-            " each chunk",
-            "call it outside of the capture",
+            "a CUDA graph is being captured, and replaying it would not restore the random state"
+            " for each chunk",
+            "Call gradient_cache outside the capture.",
         )
     _check_inputs(args, kwargs)
     ddp = _find_ddp(encoder)
@@ -211,8 +211,9 @@ def _copy_output(leaf: object, rows: int) -> Tensor | None:
         return leaf.clone()
     raise cache_error(
         f"the encoder returned {_describe(leaf)} for a chunk of {rows} samples",
-        "return only tensors with one row per sample. If the model also returns others, such as a"
-        " temperature, call gradient_cache inside its forward method, on each tower",
+        "The encoder must only return tensors whose first dimension is the batch size. If your"
+        " model also returns other values, such as a temperature, call gradient_cache on each"
+        " tower inside the model's forward method.",
     )
 
 
@@ -225,11 +226,14 @@ def _check_inputs(args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         _map_leaves(_check_input, argument, is_leaf=_is_sequence_of_values)
     sizes = {len(tensor) for tensor in _batched_tensors((args, kwargs))}
     if not sizes:
-        raise cache_error("the arguments contain no tensor to split", "pass the batch as tensors")
+        raise cache_error(
+            "the arguments do not contain a tensor to split", "Pass the batch as tensors."
+        )
     if len(sizes) > 1:
         raise cache_error(
-            f"the tensors differ in their first dimension, which has the sizes {sorted(sizes)}",
-            "give each tensor one row per sample, and use a separate call for each batch",
+            f"all tensors must have the same batch size (dim 0), got sizes {sorted(sizes)}",
+            "Put the batch dimension first in every tensor, and use a separate call for each"
+            " batch.",
         )
 
 
@@ -237,8 +241,8 @@ def _check_input(leaf: object) -> object:
     if not isinstance(leaf, (Tensor, *_UNBATCHED_TYPES)):
         raise cache_error(
             f"cannot split {_describe(leaf)} into chunks",
-            "convert it to a tensor if it has a value for each sample, and otherwise bind it to the"
-            " encoder, as with functools.partial",
+            "If it has one value per sample, convert it to a tensor. Otherwise, bind it to the"
+            " encoder, e.g. with functools.partial.",
         )
     return leaf
 

@@ -55,8 +55,8 @@ def _loader_of(datamodule: Any) -> Any:
         return datamodule.train_dataloader()
     except (AttributeError, ValueError) as error:
         raise ArgumentError(
-            "gradcheck: the LightningDataModule gives no loader without a Trainer and a process"
-            f" group ({error}); pass a batch instead"
+            "gradcheck: could not get a dataloader from the LightningDataModule without a Trainer"
+            f" and a process group ({error}). Pass a batch instead."
         ) from error
 
 
@@ -65,8 +65,9 @@ def _split(batch: Any, size: int) -> SplitBatch:
     lengths = {len(leaf) for leaf in leaves if _has_samples(leaf)}
     if len(lengths) > 1 or all(map(_is_scalar, leaves)):
         raise ArgumentError(
-            f"gradcheck: cannot divide {sorted(lengths)} rows among {size} ranks; give all fields"
-            " of the batch the same number of rows, or pass its DataLoader"
+            f"gradcheck: cannot split the batch across {size} ranks, because its fields have"
+            f" lengths {sorted(lengths)}. Make sure the batch contains samples and every field has"
+            " the same number of them, or pass the DataLoader instead."
         )
     batch_sizes, columns = zip(*(_split_leaf(leaf, size) for leaf in leaves), strict=True)
     batches = [pytree.tree_unflatten(local, structure) for local in zip(*columns, strict=True)]
@@ -84,8 +85,9 @@ def _split_leaf(leaf: Any, size: int) -> SplitBatch:
         batch_size, batches = _split(leaf.data, size)
         return SplitBatch(batch_size, list(map(type(leaf), batches)))
     raise ArgumentError(
-        f"gradcheck: cannot divide the {type(leaf).__name__} in the batch; pass its DataLoader, or"
-        " tensors and lists of strings or numbers, in plain dicts, tuples and lists"
+        f"gradcheck: cannot split the {type(leaf).__name__} in the batch. Pass the DataLoader"
+        " instead, or use only tensors and lists of strings or numbers, nested in plain dicts,"
+        " tuples and lists."
     )
 
 
@@ -112,8 +114,8 @@ def _split_loader(loader: DataLoader[Any], size: int) -> SplitBatch:
 def _split_samples(samples: Any, size: int) -> SplitBatch:
     if not 1 < size <= len(samples):
         raise ArgumentError(
-            f"gradcheck: cannot divide {len(samples)} rows among {size} ranks; pass at least one"
-            " for each of two or more ranks"
+            f"gradcheck: cannot split {len(samples)} samples across {size} ranks. Use two or more"
+            " ranks, and pass at least one sample per rank."
         )
     chunks = [samples[ids[0] : ids[-1] + 1] for ids in np.array_split(range(len(samples)), size)]
     return SplitBatch(len(samples), [samples, *chunks])

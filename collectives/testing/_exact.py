@@ -29,7 +29,7 @@ _UPCAST_DTYPES = {
 class InconclusiveError(Exception):
     """Raised when a check can't reach a verdict.
 
-    The message is a sentence fragment. The user sees it after the words "cannot judge".
+    The user sees the message after the words "the check is inconclusive because".
     """
 
 
@@ -176,7 +176,7 @@ def convert_model(model: nn.Module) -> None:
     """Convert a model to double precision and replace layers that DDP doesn't support on CPU."""
     for _, x in named_tensors(model):
         if hasattr(x, "placements"):
-            raise InconclusiveError("a sharded model; build it without fully_shard")
+            raise InconclusiveError("the model is sharded. Build it without fully_shard.")
         x.data = upcast(x.data)
     for module in model.modules():
         if (

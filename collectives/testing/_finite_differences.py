@@ -56,8 +56,8 @@ Derivatives = tuple[Tensor, Tensor]  # Analytical and numerical, along random di
 def finite_differences_error(problem: str, hint: str) -> InconclusiveError:
     """Return the error to raise when a step can't be checked with finite differences."""
     return InconclusiveError(
-        f"whether gathers send gradients back, because {problem}; {hint}, or skip that question"
-        " with stops_gradients=True"
+        f"{problem}, so finite differences cannot verify that gathers propagate gradients. {hint}"
+        " To skip this part of the check instead, pass stops_gradients=True."
     )
 
 
@@ -158,7 +158,9 @@ class FiniteDifferences:
         self._loss = self._loss_with({})
         if any(gather(abs(self._loss - loss) > 1e-12 * abs(loss))):
             problem = "the loss changes when the step is repeated"
-            raise finite_differences_error(problem, "keep its state in buffers, which are restored")
+            raise finite_differences_error(
+                problem, "Keep any state in buffers, which gradcheck restores before each pass."
+            )
         norms = _merge({name: x.norm().item() for name, x in gradients.items()})
         largest = max(norms.values()) or 1.0
         self._change = _STEP * max(largest, *gather(abs(loss)))
@@ -203,7 +205,7 @@ class FiniteDifferences:
             if is_smooth and (wrong := dict(islice(self._bisect(names, scale), _MAX_NAMES))):
                 return wrong
         raise finite_differences_error(
-            "the loss is not smooth here", "avoid ties, as of equal rows"
+            "the loss is not smooth at this point", "Avoid ties, e.g. from identical samples."
         )
 
     def _bisect(self, names: list[str], scale: float) -> Iterator[tuple[str, Derivatives]]:

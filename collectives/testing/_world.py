@@ -77,7 +77,7 @@ class _PostedMessage:
 
     def _action(self) -> str:
         if self.tensor is None:
-            return "waits for" if self.receive else "addresses"
+            return "waits for" if self.receive else "sends a message to"
         dtype = str(self.tensor.dtype).removeprefix("torch.")
         what = f"{dtype}{list(self.tensor.shape)}"
         if self.receive:
@@ -279,7 +279,7 @@ class World:
             _, hint = diagnoses[0]
         else:
             hint = _hint_for_missing_rank(awaited[0].exchange)
-        what = f"deadlock: {len(awaited)} of {self.size} ranks wait for a message"
+        what = f"deadlock: {len(awaited)} of {self.size} ranks are waiting for a message"
         return _report(what, lines, hint)
 
     # ---- scheduling ------------------------------------------------------------------------------
@@ -355,7 +355,7 @@ class World:
         if self._failure is None:
             self._failure = error
             if hasattr(error, "add_note"):  # Exception notes require Python 3.11.
-                error.add_note(f"on rank {rank} of {self.size} of the simulation")
+                error.add_note(f"Raised on simulated rank {rank} of {self.size}.")
         if self._error is None:  # Otherwise, let each rank handle the shared error.
             self.stopping = True
 
@@ -366,7 +366,7 @@ class World:
                 RankAndSize(rank=rank, size=self.size),
                 "simulate",
                 "cannot exchange after the end of the simulation",
-                "exchange and call backward() inside the simulated function",
+                "Run all exchanges and call backward() inside the simulated function.",
                 kind=ExchangeClosed,
             )
         if self.stopping:

@@ -79,7 +79,8 @@ class Simulation:
     def __init__(self, world_size: int, *, seed: int | None = None, buffered: bool = False) -> None:
         if type(world_size) is not int or world_size < 1:
             raise ArgumentError(
-                f"simulate: expected at least 1 rank, got {world_size!r}; try simulate(4, program)"
+                f"simulate: expected at least 1 rank, got {world_size!r}. Pass the number of ranks"
+                " first, e.g. simulate(4, program)."
             )
         self._new_world = partial(World, world_size, seed=seed, buffered=buffered)
         #: The messages and bytes delivered in the last run, by (source, destination).

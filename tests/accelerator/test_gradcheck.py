@@ -34,7 +34,7 @@ def contrastive_loss(model: nn.Module, x: Tensor, *, drops_gradients: bool) -> T
 def test_a_noisy_step_for_a_gpu_gets_a_verdict(drops_gradients: bool) -> None:
     """On the GPU itself, one process would draw other noise than the ranks."""
     batch = torch.randn(8, 4, generator=torch.Generator().manual_seed(0)).cuda()
-    finding = pytest.raises(AssertionError, match="sends no gradients back")
+    finding = pytest.raises(AssertionError, match="doesn't propagate gradients")
     with finding if drops_gradients else nullcontext():
         gradcheck(build, batch, partial(contrastive_loss, drops_gradients=drops_gradients))
 
@@ -58,7 +58,7 @@ def test_a_step_may_keep_tensors_and_a_generator_on_the_gpu(drops_gradients: boo
         return nn.functional.cross_entropy(queries @ torch.cat([keys, negatives]).T, labels)
 
     batch = torch.randn(8, 4, generator=torch.Generator().manual_seed(0))
-    finding = pytest.raises(AssertionError, match="sends no gradients back")
+    finding = pytest.raises(AssertionError, match="doesn't propagate gradients")
     warning = pytest.warns(UserWarning, match="not a parameter of the model")  # The teacher.
     with finding if drops_gradients else warning:
         gradcheck(build, batch, loss)

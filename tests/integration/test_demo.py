@@ -78,7 +78,7 @@ def test_demo_fails_if_a_run_differs(monkeypatch: pytest.MonkeyPatch) -> None:
     history = torch.stack(demo.train_single_process().history)
     ranks = torch.stack([history, history + 1e-6])
     monkeypatch.setattr(demo, "launch", lambda runtime: [(runtime, ranks)])
-    with pytest.raises(SystemExit, match=f"{demo.PLAIN} differs from one process"):
+    with pytest.raises(SystemExit, match=f"{demo.PLAIN} differs from the single-process run"):
         demo.compare_runs()
 
 

@@ -43,7 +43,7 @@ def test_rounding_errors_pass_and_each_dtype_is_checked_once() -> None:
     [
         (lambda: EXPECTED * 1.02, "y has a relative error of 0.02"),
         (lambda: EXPECTED * torch.nan, "y has a relative error of nan"),
-        (lambda: EXPECTED[None], r"y has the shape \(1, 8\)"),
+        (lambda: EXPECTED[None], r"y has unexpected shape \(1, 8\)"),
         (lambda: EXPECTED.view(3), "it raised RuntimeError: shape"),
     ],
 )
