@@ -49,9 +49,9 @@ def captured_generator(
         raise rank_error(
             exchange,
             operation,
-            f"torch {torch.__version__} cannot keep the random numbers of the ranks consistent in"
-            " a CUDA graph",
-            "use torch 2.14 or later, or run this call outside of the capture",
+            f"torch {torch.__version__} cannot keep random numbers consistent across ranks in a"
+            " CUDA graph",
+            "Upgrade to torch 2.14 or later, or move this call outside the capture.",
         )
     seed, offset, increment = generator.philox_state(0)
     return CapturedGenerator(seed, offset, int(increment))

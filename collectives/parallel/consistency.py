@@ -87,27 +87,32 @@ def check_same_sample(
     replicate: object = tuple(axes)
     if len(axes) == 1:
         replicate = group_along(exchange.topology, exchange.rank, axes, operation).axis_name
-    sampler = f"pass sampler=distributed_sampler(dataset, exchange, replicate={replicate!r})"
+    sampler = f"Pass sampler=distributed_sampler(dataset, exchange, replicate={replicate!r})"
     if spans_subgroup(exchange):
         sampler = (
-            "give distributed_sampler an Exchange over all ranks, such as"
-            " Exchange.from_device_mesh(mesh) for the whole mesh, and name in replicate= the axes"
+            "Create a distributed_sampler with an Exchange over all ranks (e.g."
+            " Exchange.from_device_mesh(mesh) for the full mesh), and set replicate= to the axes"
             " whose ranks share a sample. Pass that sampler"
         )
     raise rank_error(
         exchange,
         operation,
-        "the ranks that split a sample hold different samples",
-        f"{sampler} to every DataLoader, and seed a random dataset identically on these ranks."
-        " With a Trainer of transformers or a subclass, instead create the Exchange with"
-        f" HFTrainerAdapter(trainer, replicate={replicate!r}). In a loop with accelerate, use"
-        f" HFTrainerAdapter(accelerator, replicate={replicate!r}, model=model), and convert the"
-        " model before accelerator.prepare(). For random augmentations in a loader's workers, pass"
-        " generator=torch.Generator().manual_seed(sampler.rank), and remove workers=True from"
-        " Lightning's seed_everything(), which seeds the workers of each rank differently."
-        " Without workers, seed torch, NumPy and random identically on these ranks. Draw"
-        " noise or timesteps from a torch.Generator that has one seed on these ranks, and pass"
-        " one to a pipeline of diffusers as generator=",
+        "the ranks that should be splitting one sample got different samples",
+        f"{sampler} to every DataLoader. If the dataset is random, seed it identically on these"
+        " ranks. Depending on your setup:\n"
+        "- With a transformers Trainer or a subclass, create the Exchange with"
+        f" HFTrainerAdapter(trainer, replicate={replicate!r}) instead.\n"
+        "- In a custom training loop with accelerate, use HFTrainerAdapter(accelerator,"
+        f" replicate={replicate!r}, model=model), and convert the model before"
+        " accelerator.prepare().\n"
+        "- For random augmentations in DataLoader workers, pass"
+        " generator=torch.Generator().manual_seed(sampler.rank) to the DataLoader. Also remove"
+        " workers=True from Lightning's seed_everything(), since it seeds each rank's workers"
+        " differently.\n"
+        "- For random augmentations without workers, seed torch, NumPy and random identically on"
+        " these ranks.\n"
+        "- Sample any noise or timesteps from a torch.Generator that has the same seed on these"
+        " ranks. For a diffusers pipeline, pass it as generator=.",
         kind=ExchangeMismatch,
     )
 
@@ -168,7 +173,8 @@ def different_weights(exchange: Exchange, operation: str) -> CollectivesError:
         exchange,
         operation,
         "the ranks that split a sample have different weights",
-        "initialize them identically, and average the gradients over all ranks with DDP or FSDP2",
+        "Initialize the weights identically, and average the gradients across all ranks with DDP"
+        " or FSDP2.",
         kind=ExchangeMismatch,
     )
 
@@ -193,7 +199,7 @@ def check_fsdp_mesh(
                 exchange,
                 operation,
                 f"gradients are reduced over ranks {ranks}, but ranks {peers} split a sample",
-                "call fully_shard with a mesh that includes all of these ranks",
+                "Call fully_shard with a mesh that includes all of these ranks.",
             )
 
 

@@ -138,8 +138,8 @@ def _check_not_converted(model: nn.Module) -> None:
     for conversion in find_conversions(model):
         if isinstance(conversion, SequenceConversion) and conversion.model is model:
             raise ArgumentError(
-                "context_parallel: the model is already converted; convert it once, or call"
-                " remove_parallelism(model) first"
+                "context_parallel: the model is already converted. Convert it only once, or call"
+                " remove_parallelism(model) first."
             )
 
 
@@ -152,7 +152,8 @@ def _check_method(method: Method, axes: Sequence[Axis]) -> None:
     if len(axes) != 1 and not combines_methods:
         raise ArgumentError(
             f"context_parallel: expected one axis, or two with method='auto', got {axes!r} with"
-            f" {method=}; pass axis=(ring_axis, ulysses_axis) to combine both methods"
+            f" {method=}. To combine both methods, pass axis=(ring_axis, ulysses_axis) and"
+            " method='auto'."
         )
 
 
@@ -161,13 +162,14 @@ def _check_embedding(
 ) -> None:
     if embedding not in model.modules():
         raise ArgumentError(
-            f"context_parallel: expected a submodule of the model as embedding, got"
-            f" {embedding!r:.80}; pass the module itself, as in embedding=model.wte"
+            "context_parallel: expected a submodule of the model for embedding=, got"
+            f" {embedding!r:.80}. Pass the module itself, e.g. embedding=model.wte."
         )
     if method != "auto" or len(axes) > 1:
         raise ArgumentError(
-            "context_parallel: only the text models of transformers support method= and two axes;"
-            " omit them, and use local_map to divide the heads of your own attention"
+            "context_parallel: passing method= or two axes is only supported for transformers text"
+            " models. Omit method= and pass a single axis. To split the heads of a custom"
+            " attention layer across ranks, use local_map."
         )
 
 
@@ -238,7 +240,7 @@ class _EmbeddingHooks(Attachment):
                 "context_parallel",
                 f"expected {type(embedding).__name__} to return a tensor of shape (batch_size,"
                 f" seq_len, features), got {given}",
-                "pass a module that does as embedding=",
+                "Pass a module that returns this shape as embedding=.",
             )
         if isinstance(embedding, nn.Conv1d | nn.Conv2d | nn.Conv3d):
             # A convolution's output is channels-first, followed by the spatial dimensions that will
@@ -264,7 +266,8 @@ class _EmbeddingHooks(Attachment):
     def after_model(self, *_: object) -> None:
         if self.conversion.is_active() and not self.conversion.was_called:
             warnings.warn(
-                "context_parallel: the model did not call its embedding, so every rank computed the"
-                " full sequence; pass a module that it does call as embedding=",
+                "context_parallel: the model did not call its embedding module, so every rank"
+                " computed the full sequence. Set embedding= to a module that the model calls in"
+                " its forward pass.",
                 stacklevel=2,
             )

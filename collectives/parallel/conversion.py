@@ -61,8 +61,8 @@ def remove_parallelism(model: M) -> M:
     known: object = model
     if not isinstance(known, nn.Module):
         raise ArgumentError(
-            f"remove_parallelism: expected a module, got {type(model).__name__}; pass the"
-            " converted model, such as trainer.model or pipeline.transformer"
+            f"remove_parallelism: expected a module, got {type(model).__name__}. Pass the"
+            " converted model, e.g. trainer.model or pipeline.transformer."
         )
     for conversion in reversed(find_conversions(model)):
         conversion.remove()
@@ -181,8 +181,8 @@ class Conversion:
             return not endpoint_of(self.exchange).communicator.is_single_process
         except (ContextError, TopologyError) as error:
             error.args = (
-                f"{error}\nThe model was converted by {self.operation}. To run it in this process"
-                " alone, first call collectives.parallel.remove_parallelism(model).",
+                f"{error}\nThe model was converted by {self.operation}. To run it in a single"
+                " process, first call collectives.parallel.remove_parallelism(model).",
             )
             raise
 

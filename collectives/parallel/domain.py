@@ -104,14 +104,14 @@ def domain_parallel(
     """
     if not isinstance(dims, Mapping) or not dims:  # type: ignore[redundant-expr]
         raise ArgumentError(
-            f"domain_parallel: dims must map dimensions to mesh axes, as in {{2: 'ring'}},"
-            f" got {dims!r}"
+            f"domain_parallel: dims must map dimensions to mesh axes, e.g. {{2: 'ring'}}, got"
+            f" {dims!r}"
         )
     has_methods = all(callable(getattr(model, name, None)) for name in methods)
     if isinstance(methods, str) or not has_methods:
         raise ArgumentError(
-            f"domain_parallel: methods must list method names of {type(model).__name__},"
-            f" as in ('encode', 'decode'), got {methods!r}"
+            f"domain_parallel: methods must list method names of {type(model).__name__}, e.g."
+            f" ('encode', 'decode'), got {methods!r}"
         )
     conversion = Conversion(model, exchange, tuple(dims.values()), operation="domain_parallel")
     for name in methods:
@@ -147,8 +147,8 @@ class _ShardedMethod(Override):
                 exchange,
                 "domain_parallel",
                 "expected a tensor among the arguments",
-                "pass the input in a tuple, list or dict, or convert the submodule that"
-                " receives it",
+                "Pass the input tensor directly or in a tuple, list or dict, or convert the"
+                " submodule that receives it.",
             )
         x = max(tensors, key=Tensor.dim)
         sharded = shard_along(x, exchange, self.dims)
@@ -193,7 +193,7 @@ class _ShardedMethod(Override):
                 exchange,
                 "domain_parallel",
                 "a CUDA graph is being captured, but the input is on the CPU",
-                f"move the model and its input to {exchange.device}",
+                f"Move the model and its input to {exchange.device}.",
             )
         share_random_state_in_replays(exchange, axes, device, "domain_parallel")
         # Random values generated on the host get baked into the graph, just like in a single

@@ -25,8 +25,8 @@ if TYPE_CHECKING:
     from .. import Context
 
 _HINT = (
-    "Launch the script with torchrun or accelerate, and without GPUs pass use_cpu=True to the"
-    " training arguments, or cpu=True to the Accelerator"
+    "Launch the script with torchrun or accelerate. If you aren't using GPUs, also pass"
+    " use_cpu=True to the training arguments, or cpu=True to the Accelerator"
 )
 
 
@@ -110,8 +110,8 @@ class HFTrainerAdapter(Adapter):
             replicate_trainer(trainer, axes)
         else:
             raise ArgumentError(
-                "HFTrainerAdapter: expected model= only with an Accelerator, got it with a"
-                f" {type(trainer).__name__}; omit it, because the adapter uses trainer.model"
+                "HFTrainerAdapter: model= is only supported with an Accelerator, got a"
+                f" {type(trainer).__name__}. Omit model=, since the adapter uses trainer.model."
             )
 
     def context(self) -> Context:
@@ -139,6 +139,6 @@ def _find_accelerator(trainer: Any) -> Any:
     if has_attributes(trainer, "prepare_data_loader", "state", "wait_for_everyone"):
         return trainer
     raise ArgumentError(
-        "HFTrainerAdapter: expected a Trainer of transformers or an Accelerator, got"
-        f" {trainer!r:.200}. For the Trainer of Lightning, use LightningAdapter"
+        "HFTrainerAdapter: expected a transformers Trainer or an Accelerator, got"
+        f" {trainer!r:.200}. For a Lightning Trainer, use LightningAdapter."
     )

@@ -96,7 +96,10 @@ class _GatherFromReplicas:
         return find_replicas(self.exchange, self.replicate, "metric_sync_fn").ranks
 
     def unsupported(self, problem: str) -> CollectivesError:
-        hint = "give the metric only the process_group= of the data-parallel axis instead"
+        hint = (
+            "Instead of using metric_sync_fn, set the metric's process_group= to the data-parallel"
+            " group."
+        )
         return rank_error(self.exchange, "metric_sync_fn", problem, hint)
 
 
@@ -150,7 +153,9 @@ def _wrap_sync(original: Callable[..., None]) -> Callable[..., None]:
             if len(gather.find_ranks()) == 1:
                 return  # Some metrics misinterpret states gathered from just one rank.
             if not _has_only_tensors(metric):
-                raise gather.unsupported(f"{type(metric).__name__} gathers some states by itself")
+                raise gather.unsupported(
+                    f"{type(metric).__name__} gathers some of its states without using dist_sync_fn"
+                )
         if _gathers_tensors_by_default(metric, arguments):
             _sync_and_check(metric, sync_with)
         else:
@@ -211,10 +216,11 @@ def _sync_and_check(metric: _Metric, sync_with: Callable[[GatherState], None]) -
     raise rank_error(
         RankAndSize(dist.get_rank(), dist.get_world_size()),
         type(metric).__name__,
-        "several ranks have equal states, so samples that they split would be counted repeatedly",
-        "create the metric with dist_sync_fn=collectives.parallel.metric_sync_fn(exchange), and"
-        " the replicate= of your sampler. If each rank has given it values of its own, pass"
-        " dist_sync_fn=torchmetrics.utilities.distributed.gather_all_tensors",
+        "multiple ranks have identical metric states, so a sample that is split across them would"
+        " be counted more than once",
+        "Create the metric with dist_sync_fn=collectives.parallel.metric_sync_fn(exchange), using"
+        " the same replicate= as your sampler. If each rank did update the metric with its own"
+        " data, pass dist_sync_fn=torchmetrics.utilities.distributed.gather_all_tensors instead.",
     )
 
 

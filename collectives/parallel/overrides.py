@@ -237,8 +237,8 @@ class _CopiedStateHook(_Substitute):
 
     def __call__(self, *_args: Any, **_kwargs: Any) -> Any:
         raise ArgumentError(
-            "a shallow copy of a converted module still runs the original, so it cannot be copied"
-            " or pickled; create it with copy.deepcopy instead"
+            "cannot copy or pickle a shallow copy of a converted module, because it still runs the"
+            " original module. Create the copy with copy.deepcopy instead."
         )
 
 

@@ -104,9 +104,9 @@ class SequenceConversion(Conversion):
             raise rank_error(
                 exchange,
                 self.operation,
-                "a CUDA graph is being captured, but each call of the model must read its batch on"
-                " the host, to compare it between the ranks and to plan the attention",
-                "call the model outside of the capture",
+                "a CUDA graph is being captured, but the model must read its batch on the host in"
+                " every call, to compare it across ranks and plan the attention",
+                "Call the model outside the capture.",
             )
         if not self.was_called:
             check_fsdp_mesh(self.model, exchange, self._groups().axes, self.operation)
@@ -138,8 +138,8 @@ def _find_groups(topology: Topology, rank: int, *axes: Axis) -> _Groups:
         raise rank_error(
             RankAndSize(rank, topology.size),
             _OPERATION,
-            f"axis={axes} names one axis twice",
-            "pass two different axes",
+            f"axis={axes} contains the same axis twice",
+            "Pass two different axes.",
         )
     ring = group_along(topology, rank, indices[:1])
     return _Groups(full=ring.along(indices), ring=ring, axes=tuple(indices))

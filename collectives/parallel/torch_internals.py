@@ -126,8 +126,8 @@ def restrict_data_assignment(cls: type[Tensor]) -> torch.library.Library:
     def check(keys: Any, x: Tensor, y: Tensor) -> Any:
         if isinstance(x, cls) != isinstance(y, cls):
             raise RuntimeError(
-                f"cannot assign a {type(y).__name__} to the data of a {type(x).__name__};"
-                " use copy_ instead"
+                f"cannot assign a {type(y).__name__} to a {type(x).__name__}'s .data attribute."
+                " Use copy_() instead."
             )
         return isinstance(x, cls) or original(keys, x, y)
 

@@ -243,7 +243,7 @@ def test_training_and_resuming_match_single_process(
 
 # ---- noise and timesteps -------------------------------------------------------------------------
 
-HINT = r"different samples.*noise or timesteps.*torch\.Generator.*generator="
+HINT = r"(?s)different samples.*noise or timesteps.*torch\.Generator.*generator="
 
 
 def fit_with_default_generator(replicas: int) -> Tensor:

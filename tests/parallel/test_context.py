@@ -64,7 +64,7 @@ def test_invalid_calls_are_rejected() -> None:
                 context_parallel(deepcopy(original), exchange, **options)
         with pytest.raises(ArgumentError, match="use local_map"):
             context_parallel(other := nn.Identity(), exchange, embedding=other, method="ulysses")
-        with pytest.raises(ArgumentError, match="names one axis twice"):
+        with pytest.raises(ArgumentError, match="contains the same axis twice"):
             context_parallel(deepcopy(original), exchange, axis=(0, "ring"))(**plain)
         with pytest.raises(ExchangeMismatch, match="distributed_sampler"):
             model(**{name: x.roll(exchange.rank, 0) for name, x in plain.items()})

@@ -164,7 +164,7 @@ def test_a_shallow_copy_is_not_saved_with_the_state_of_the_original() -> None:
         shallow = copy.copy(original)
         for save in (copy.deepcopy, pickle.dumps):
             save(original)
-            with pytest.raises(ArgumentError, match=r"create it with copy\.deepcopy"):
+            with pytest.raises(ArgumentError, match=r"Create the copy with copy\.deepcopy"):
                 save(shallow)
 
 

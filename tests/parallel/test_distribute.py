@@ -414,12 +414,12 @@ def test_a_gradient_needs_a_reduction(size: int) -> None:
     def program(adapter: Adapter) -> None:
         exchange = Exchange(Ring, adapter)
         y = shard(FIELD.clone().requires_grad_(), exchange, {2: 0})
-        with pytest.raises(ArgumentError, match="pass reduction='mean'"):
+        with pytest.raises(ArgumentError, match="Pass reduction='mean'"):
             to_local(y)
         with pytest.raises(ArgumentError, match="must be 'mean' or 'sum'"):
             to_local(y, reduction="none")  # type: ignore[arg-type]
         rows = torch.ones(2, requires_grad=exchange.rank == 0)
-        with pytest.raises(ArgumentError, match="pass reduction='mean'"):
+        with pytest.raises(ArgumentError, match="Pass reduction='mean'"):
             from_local(rows, exchange, {0: 0})
         with torch.no_grad():
             assert to_local(y).size(2) == 36 // size
@@ -459,7 +459,9 @@ def test_invalid_arguments_raise_on_all_ranks_and_leave_the_exchange_usable() ->
     def program(adapter: Adapter) -> None:
         exchange = Exchange(Mesh((2, 2), axes=("y", "x")), adapter)
         dims = {0: "y", 1: "x"}
-        with pytest.raises(ExchangeMismatch, match="rank 2 has 2 rows of dimension 0, but rank 3"):
+        with pytest.raises(
+            ExchangeMismatch, match="rank 2's shard has size 2 in dimension 0, but rank 3"
+        ):
             from_local(torch.ones(3 if exchange.rank == 3 else 2, 2), exchange, dims)
         with pytest.raises(ArgumentError, match="expected a tensor, got ndarray"):
             from_local(FIELD.numpy(), exchange, dims)  # type: ignore[arg-type]

@@ -69,7 +69,7 @@ def test_any_argument_that_differs_raises(
         exchange = Exchange(Ring, adapter)
         model = convert(copy.deepcopy(original), exchange)
         model(video, condition=condition(1))
-        with pytest.raises(ExchangeMismatch, match=r"different samples.*noise or timesteps"):
+        with pytest.raises(ExchangeMismatch, match=r"(?s)different samples.*noise or timesteps"):
             model(video, condition=condition(exchange.rank))
 
     simulate(2, program)

@@ -97,7 +97,7 @@ def test_by_default_ratios_are_right_and_counts_raise(world_size: int) -> None:
         for count in (ConfusionMatrix("binary"), StatScores("binary")):
             count.update(*batch)
             for _ in range(2):  # The error leaves the metric as it was.
-                with pytest.raises(ArgumentError, match=r"equal states.*metric_sync_fn"):
+                with pytest.raises(ArgumentError, match=r"identical metric states.*metric_sync_fn"):
                     count.compute()
 
 
@@ -160,7 +160,7 @@ def test_the_check_has_no_side_effects_and_misses_no_small_count() -> None:
 
     for rejected in (SumMetric(), NeedsTwoSamples()):
         rejected.update(torch.tensor([1e-9]))
-        with pytest.raises(ArgumentError, match="equal states"):
+        with pytest.raises(ArgumentError, match="identical metric states"):
             rejected.compute()
 
 
@@ -171,7 +171,7 @@ def test_the_sync_function_rejects_states_that_it_does_not_see() -> None:
     metric.add_state("masks", default=[])
     metric.update(shard(SCORES, exchange, {1: "y"}).sum())
     vars(metric)["masks"].append((b"run lengths",))
-    with pytest.raises(ArgumentError, match="gathers some states by itself"):
+    with pytest.raises(ArgumentError, match="gathers some of its states without"):
         metric.compute()
 
 
@@ -182,7 +182,7 @@ def test_the_sync_function_rejects_a_subgroup_and_its_fix_works() -> None:
     total = shard(torch.ones(6), exchange, {0: "y"}).sum()
     rejected = SumMetric(dist_sync_fn=metric_sync_fn(exchange))
     rejected.update(total)
-    with pytest.raises(ArgumentError, match="process_group= of the data-parallel axis"):
+    with pytest.raises(ArgumentError, match="process_group= to the data-parallel group"):
         rejected.compute()
     hint = SumMetric(process_group=mesh.get_group("data"))
     hint.update(total)

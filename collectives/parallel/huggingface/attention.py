@@ -164,7 +164,7 @@ def uses_ring(call: AttentionCall, qkv: Projections, recipe: MaskRecipe) -> bool
             recipe.conversion.exchange,
             "context_parallel",
             f"ring attention cannot reproduce {type(call.module).__name__}, which uses {obstacle}",
-            'pass method="auto"',
+            'Pass method="auto".',
         )
     return False
 

@@ -67,8 +67,8 @@ _METADATA = {
 
 def cannot_fuse(where: Exchange, problem: str) -> CollectivesError:
     """Build the error to raise when a model or loss needs the full logits."""
-    problem = f"cannot fuse the loss, because {problem}"
-    return rank_error(where, "context_parallel", problem, "pass fused_loss=False")
+    problem = f"cannot fuse the loss because {problem}"
+    return rank_error(where, "context_parallel", problem, "Pass fused_loss=False.")
 
 
 def defer_linear(hidden: Tensor, parameters: Sequence[Tensor], where: Exchange) -> DeferredLogits:
@@ -172,13 +172,16 @@ class DeferredLogits(Tensor):
         recipe = logits.recipe
         name = func.__name__
         if torch.is_grad_enabled() != logits.requires_grad:
-            raise cannot_fuse(recipe.where, f"{name} reads the logits in another grad mode")
+            raise cannot_fuse(
+                recipe.where,
+                f"{name} reads the logits in a different grad mode than they were created in",
+            )
         if func is Tensor.register_hook and _is_hook_of_fsdp(args[1]):
             recipe.hooks += (args[1],)
             return None
         result = _record(func, args, kwargs)
         if result is None:
-            raise cannot_fuse(recipe.where, f"this call of {name} needs the full logits")
+            raise cannot_fuse(recipe.where, f"this call to {name} needs the full logits")
         return result
 
     @classmethod
@@ -191,7 +194,9 @@ class DeferredLogits(Tensor):
         kwargs: Mapping[str, object] | None = None,
     ) -> object:
         where = _first_deferred(args, kwargs).recipe.where
-        raise cannot_fuse(where, f"{func}, as in a backward hook or DoRA, needs the full logits")
+        raise cannot_fuse(
+            where, f"{func} needs the full logits, which can happen with a backward hook or DoRA"
+        )
 
 
 def _reads_property(func: object) -> bool:
@@ -360,7 +365,7 @@ def _cross_entropy(
         return None
     recipe = logits.recipe
     if any(_is_freed(tensor) for tensor in recipe.shared):
-        raise cannot_fuse(recipe.where, "the weight of the head is freed before the loss")
+        raise cannot_fuse(recipe.where, "the head's weight was freed before the loss was computed")
 
     options = _LossOptions(**token_options)
     if _torch_can_fuse(logits, labels, options):

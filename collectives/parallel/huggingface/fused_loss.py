@@ -52,7 +52,7 @@ def check_fusable(model: nn.Module) -> None:
     if not hasattr(_find_head(model), "out_features"):
         raise ArgumentError(
             "context_parallel: fused_loss=True expects get_output_embeddings() to return a linear"
-            f" layer, which {type(model).__name__} does not; pass fused_loss=False"
+            f" layer, but it doesn't for {type(model).__name__}. Pass fused_loss=False."
         )
 
 
@@ -116,7 +116,7 @@ class _FusedForward(Override):
     def _without_logits(self, output: object) -> object:
         logits = getattr(output, "logits", None)
         if logits is not None and not isinstance(logits, DeferredLogits):
-            problem = "the model computes its logits without its linear head"
+            problem = "the model doesn't use its linear head to compute the logits"
             raise cannot_fuse(self.conversion.exchange, problem)
         return pytree.tree_map_only(DeferredLogits, self._missing_logits, output)
 
@@ -200,10 +200,12 @@ class _MissingLogits(Tensor):
         raise rank_error(
             self.origin,
             "context_parallel",
-            f"{function_name} needs the logits, but with fused_loss=True, a training call with"
-            " labels does not compute them",
-            "pass fused_loss=False, or call the model without labels, or in evaluation mode under"
-            " torch.no_grad()",
+            f"{function_name} needs the logits, but with fused_loss=True, they aren't computed in"
+            " a training call with labels",
+            "To get the logits, do one of the following:\n"
+            "- Pass fused_loss=False.\n"
+            "- Call the model without labels.\n"
+            "- Call the model in eval mode under torch.no_grad().",
         )
 
 

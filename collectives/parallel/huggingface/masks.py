@@ -158,8 +158,9 @@ class MaskRecipe:
                 raise rank_error(
                     self.conversion.exchange,
                     "context_parallel",
-                    f"the model reads its mask, which {self.implementation} does not build",
-                    'load it with attn_implementation="sdpa" or "eager"',
+                    f"the model reads its attention mask, but {self.implementation} doesn't build"
+                    " a dense one",
+                    'Load the model with attn_implementation="sdpa" or "eager".',
                 )
             self._dense = mask
         return self._dense

@@ -155,18 +155,19 @@ class _ShardedForward(Override, Attachment):
             raise rank_error(
                 self.conversion.exchange,
                 "context_parallel",
-                "a sharded call does not fill the cache",
-                "pass use_cache=True and no labels to the first call, or use generate(). If your"
-                " own forward continues from a cache, convert the model with"
-                " embedding=model.get_input_embeddings()",
+                "the cache you passed came from a sharded call, which does not fill the cache",
+                "Pass use_cache=True and no labels to the first call, or use generate(). If you"
+                " have a custom forward that continues from a cache, convert the model with"
+                " embedding=model.get_input_embeddings().",
             )
 
     @disable_compile
     def _warn_if_training(self) -> None:
         if self.conversion.model.training and torch.is_grad_enabled():
             warnings.warn(
-                "context_parallel: a call that uses a cache is not sharded, so every rank computes"
-                " the full sequence; train without use_cache=True and without prefix tuning",
+                "context_parallel: a call that uses a cache is not sharded, so every rank will"
+                " compute the full sequence. Don't pass use_cache=True or use prefix tuning during"
+                " training.",
                 GatherWarning,
                 stacklevel=2,
             )

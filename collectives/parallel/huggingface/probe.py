@@ -233,7 +233,9 @@ class _LayerTester:
 
         def attend(call: AttentionCall, qkv: Projections) -> Tensor:
             if not call.is_independent_along_heads:
-                raise ValueError("an option of the attention function may hold local rows")
+                raise ValueError(
+                    "one of the attention function's options may contain per-token data"
+                )
             activations.extend(x.transpose(1, 2) for x in qkv)
             queries_per_key = qkv.query.size(1) // qkv.value.size(1)
             output = qkv.value.repeat_interleave(queries_per_key, dim=1)

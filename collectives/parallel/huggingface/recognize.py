@@ -13,8 +13,8 @@ if TYPE_CHECKING:
     from transformers import PreTrainedModel
 
 _WITHOUT_TRANSFORMERS = (
-    "pass embedding=model.get_input_embeddings(), which is slower but relies on nothing in"
-    " transformers"
+    "pass embedding=model.get_input_embeddings(), which is slower but doesn't depend on"
+    " transformers internals"
 )
 
 
@@ -35,9 +35,9 @@ def find_embedding(module: nn.Module) -> nn.Module | None:
     is_transformers_model = hasattr(type(model), "can_generate")
     if not is_transformers_model or model.config.is_encoder_decoder:
         raise ArgumentError(
-            "context_parallel: expected a decoder or an encoder of transformers, got"
-            f" {type(model).__name__}; pass the module that embeds the tokens as embedding=, and"
-            " convert the model before wrapping it in DDP or compiling it"
+            "context_parallel: expected a decoder-only or encoder-only transformers model, got"
+            f" {type(model).__name__}. For other models, pass the token embedding module as"
+            " embedding=. If you use DDP or torch.compile, convert the model before wrapping it."
         )
     check_library(TRANSFORMERS, operation="context_parallel", hint=_WITHOUT_TRANSFORMERS)
     text_model = find_text_model(model)
@@ -54,6 +54,6 @@ def find_embedding(module: nn.Module) -> nn.Module | None:
         return model.get_input_embeddings()
     except NotImplementedError as error:
         raise ArgumentError(
-            f"context_parallel: {type(model).__name__} does not name its input embeddings; pass the"
-            " module that returns (batch_size, seq_len, features) as embedding="
+            f"context_parallel: {type(model).__name__} doesn't implement get_input_embeddings()."
+            " Pass the module that returns a (batch_size, seq_len, features) tensor as embedding=."
         ) from error

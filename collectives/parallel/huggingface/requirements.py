@@ -220,6 +220,6 @@ def _has_parameter(function: object, name: str) -> bool:
 
 def _unsupported(library: Library, problem: str, operation: str, hint: str) -> ArgumentError:
     return ArgumentError(
-        f"{operation}: {library.name} {_installed_version(library)} {problem}; install a version"
-        f" that has been tested ({library.tested}), or {hint}"
+        f"{operation}: {library.name} {_installed_version(library)} {problem}. Install a version"
+        f" that has been tested ({library.tested}), or {hint}."
     )

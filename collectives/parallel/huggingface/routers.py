@@ -51,5 +51,5 @@ def router_layout(logits: Tensor, tokens: Layout, batch_size: int) -> Layout:
         "context_parallel",
         f"router logits of shape {tuple(logits.shape)} do not have one row for each of this rank's"
         f" {batch_size} x {split.count} tokens",
-        "pass embedding=model.get_input_embeddings()",
+        "Pass embedding=model.get_input_embeddings() to context_parallel.",
     )

@@ -80,7 +80,8 @@ def replicate_accelerator(
             _rank_of(accelerator),
             _OPERATION,
             f"with an Accelerator, replicate= expects a module as model=, got {model!r:.80}",
-            "pass the model that you convert, whose mesh tells which ranks form a replica",
+            "Pass the model that you convert. The adapter uses its mesh to determine which ranks"
+            " form a replica.",
         )
     finder = _ReplicaFinder(lambda: model, axes, _rank_of(accelerator))
     _change_accelerator(accelerator, finder)
@@ -101,13 +102,13 @@ def _check_accelerator(accelerator: Accelerator) -> None:
     is_ddp = backend.startswith("MULTI_")
     if isinstance(accelerator, _ReplicaAccelerator):
         problem = "the Accelerator already replicates its batches"
-        hint = "reuse the first adapter"
+        hint = "Reuse the first adapter you created for it."
     elif not is_ddp and backend not in ("NO", "FSDP"):
         problem = f"expected DDP or FSDP, got {backend}"
-        hint = "use one of these instead"
+        hint = "Switch to DDP or FSDP."
     elif accelerator.parallelism_config is not None:
-        problem = "expected no parallelism_config"
-        hint = "remove it, and describe the data-parallel axis with a Mesh"
+        problem = "the Accelerator has a parallelism_config, which replicate= doesn't support"
+        hint = "Remove it, and use a Mesh to define the data-parallel axis instead."
     else:
         return
     raise rank_error(_rank_of(accelerator), _OPERATION, problem, hint)
@@ -120,16 +121,18 @@ def _check_trainer(trainer: Trainer) -> None:
     _check_names(requirements.TRAINER, args, requirements.TRAINING_ARGUMENTS_ATTRIBUTES)
     if args.n_gpu > 1:
         problem = f"expected one process per GPU, got DataParallel on {args.n_gpu} GPUs"
-        hint = "launch the script with torchrun"
+        hint = "Launch the script with torchrun."
     elif getattr(args, "train_sampling_strategy", None) == "batch_rebalance":
         problem = "train_sampling_strategy='batch_rebalance' gives each rank different samples"
-        hint = "use 'group_by_length' instead"
+        hint = "Use 'group_by_length' instead."
     elif hasattr(trainer, "generation_config"):
         problem = f"{type(trainer).__name__} generates different completions on each rank"
-        hint = "use a trainer that takes them from a dataset, such as DPOTrainer"
+        hint = "Use a trainer that reads its completions from a dataset, such as DPOTrainer."
     elif _has_loss_that_gathers(trainer):
-        problem = "a loss with gather_across_devices=True would gather each sample several times"
-        hint = "pass gather_across_devices=False, and a larger batch size for more negatives"
+        problem = "a loss with gather_across_devices=True would gather each sample multiple times"
+        hint = (
+            "Pass gather_across_devices=False. If you need more negatives, increase the batch size."
+        )
     else:
         return
     raise rank_error(_rank_of(trainer.accelerator), _OPERATION, problem, hint)
@@ -159,8 +162,8 @@ def _check_wrapped(trainer: Trainer) -> None:
         raise rank_error(
             where,
             _OPERATION,
-            "the Trainer has not wrapped the model in DDP or FSDP, so gradients are not averaged",
-            "if you call evaluate() before train(), pass eval_on_start=True instead",
+            "the Trainer didn't wrap the model in DDP or FSDP, so gradients are not averaged",
+            "If you call evaluate() before train(), pass eval_on_start=True instead.",
         )
 
 
@@ -232,11 +235,11 @@ class _ReplicaFinder:
             raise rank_error(
                 self.where,
                 _OPERATION,
-                "replicate= expects a converted model, or else the ranks would repeat the same"
-                " work",
-                "call context_parallel(trainer.model, exchange) or domain_parallel on the model or"
-                " one of its submodules, or convert the model in model_init. In a plain loop, do so"
-                " before accelerator.prepare()",
+                "replicate= requires a converted model, since the ranks would otherwise repeat the"
+                " same work",
+                "Call context_parallel(trainer.model, exchange) or domain_parallel on the model or"
+                " one of its submodules, or convert the model in model_init. In a custom training"
+                " loop, convert it before accelerator.prepare().",
             )
         if self._replicas is None or conversions != self._conversions:
             replicas = self._find_on(conversions[0].exchange)
@@ -250,9 +253,10 @@ class _ReplicaFinder:
             raise rank_error(
                 self.where,
                 _OPERATION,
-                "expected the model to use an Exchange over all ranks, got one over"
+                "expected the model to use an Exchange over all ranks, got one of size"
                 f" {exchange.size}",
-                "create the Exchange with this adapter, and a Mesh if there are several replicas",
+                "Create the Exchange with this adapter. If there are multiple replicas, use a"
+                " Mesh.",
             )
         counterparts = find_replicas(exchange, self.axes, _OPERATION)
         own_replica = group_along(exchange.topology, exchange.rank, self.axes, _OPERATION)
@@ -276,7 +280,7 @@ class _ReplicaFinder:
         replicated = names_of(self.axes)
         if split == replicated:
             return
-        hint = f"pass replicate={split}" if split else "omit replicate="
+        hint = f"Pass replicate={split}." if split else "Omit replicate=."
         problem = f"batches are replicated along {replicated}, but the model is split along {split}"
         raise rank_error(self.where, _OPERATION, problem, hint)
 

@@ -88,7 +88,7 @@ def function_rule(*functions: Function | OpCategory) -> Callable[[Rule], Rule]:
     def register(rule: Rule) -> Rule:
         for function in functions:
             if not callable(function) and function is not OpCategory.ANY:
-                raise TypeError(f"function_rule: expected a function of torch, got {function!r}")
+                raise TypeError(f"function_rule: expected a function from torch, got {function!r}")
             if function in _FUNCTION_RULES:
                 raise TypeError(f"function_rule: {function!r} already has a rule")
             _FUNCTION_RULES[function] = rule
@@ -112,7 +112,9 @@ def operator_rule(*operators: Operator | OperatorPacket | OpCategory) -> Callabl
         for operator in operators:
             known: object = operator
             if not isinstance(known, Operator | OperatorPacket | OpCategory):
-                raise TypeError(f"operator_rule: expected an operator of aten, got {known!r}")
+                raise TypeError(
+                    f"operator_rule: expected an operator from torch.ops.aten, got {known!r}"
+                )
             _OPERATOR_RULES.setdefault(operator, []).append(rule)
         _rules_of_operator.cache_clear()
         return rule
@@ -158,7 +160,7 @@ def _call_function_rule(
         return rule(func, *args, **options)
     except TypeError:
         # Binding arguments is slow, so we only check the signature after a TypeError.
-        require(_accepts(rule, (func, *args), options), "another overload of the function")
+        require(_accepts(rule, (func, *args), options), "a different overload of the function")
         raise
 
 

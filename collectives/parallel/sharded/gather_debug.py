@@ -97,10 +97,10 @@ def report_gather(local: Tensor, gathered: Layout) -> None:
     name = _name_of(current_operation.get())
     site = find_call_site()
     message = (
-        f"{name} gathers {nbytes:,} bytes, a sharded tensor of shape {shape}, at {site}"
-        f" {at_rank(gathered.exchange)}.{_explain_rejection()} The result is exact, but every rank"
-        " holds the whole tensor. Use operations that stay sharded, or call"
-        " collectives.parallel.full_tensor first if this is intended"
+        f"{name} gathers {nbytes:,} bytes (a sharded tensor of shape {shape}) at {site}"
+        f" {at_rank(gathered.exchange)}. The result is still exact, but every rank has to store"
+        f" the full tensor.{_explain_rejection()} Use operations that keep the tensor sharded. If"
+        " you meant to gather it, call collectives.parallel.full_tensor first."
     )
     if _settings.mode == "error":
         raise ArgumentError(message)

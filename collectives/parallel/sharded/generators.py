@@ -79,9 +79,10 @@ def _reject_captured_random_ops(layout: Layout, device: torch.device) -> Callabl
             raise rank_error(
                 exchange,
                 operation,
-                "a CUDA graph is being captured, and its replays would draw the same random numbers"
-                " on all shards",
-                "pass dropout_p=0 to attention, and apply dropout to the result of local_map",
+                "a CUDA graph is being captured, and replaying it would generate the same random"
+                " numbers for every shard",
+                "For attention, pass dropout_p=0. For local_map, apply dropout to the result"
+                " instead of inside the function.",
             )
 
     return check

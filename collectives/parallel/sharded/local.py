@@ -238,9 +238,9 @@ def _check_create_graph(layout: Layout, device: torch.device) -> None:
         raise rank_error(
             layout.exchange,
             "ShardedTensor",
-            f"with create_graph=True, autograd's thread for {device} would order the next backward"
-            " pass differently on each rank",
-            "make this call inside `with torch.autograd.set_multithreading_enabled(False):`",
+            f"with create_graph=True, the autograd thread for {device} would make the next"
+            " backward pass run in a different order on each rank",
+            "Make this call inside `with torch.autograd.set_multithreading_enabled(False):`.",
         )
 
 
@@ -251,7 +251,7 @@ def _is_recorded(x: Tensor, layout: Layout) -> bool:
             layout.exchange,
             "ShardedTensor",
             "forward-mode AD and torch.func transforms are not supported",
-            "use torch.autograd.grad, with create_graph=True for higher derivatives",
+            "Use torch.autograd.grad instead, with create_graph=True for higher-order derivatives.",
         )
     return torch.is_grad_enabled() and x.requires_grad
 

@@ -38,7 +38,9 @@ InDims = int | tuple[int | None, ...]
 OutDim = int | Literal["sum"]
 OutDims = OutDim | tuple[OutDim, ...]
 
-_PASS_AS_ARGUMENT = "pass it as an argument; for a module, use torch.func.functional_call"
+_PASS_AS_ARGUMENT = (
+    "Pass the tensor as an argument. For a module's parameters, use torch.func.functional_call."
+)
 
 
 def local_map(
@@ -184,8 +186,8 @@ class _MappedFunction:
         finally:
             restore_generators()
         if _versions(inputs) != versions:
-            problem = "the function writes to an argument"
-            raise _invalid_call_error(exchange, problem, "return a new tensor instead")
+            problem = "the function modifies an argument in place"
+            raise _invalid_call_error(exchange, problem, "Return a new tensor instead.")
 
         # If the largest input was sharded along a different dimension, we move the results back to
         # that layout.
@@ -272,8 +274,8 @@ def _check_sizes(sizes: Sequence[int], exchange: Exchange) -> None:
     if not sizes or any(remainders):
         raise _invalid_call_error(
             exchange,
-            f"expected sizes along in_dims that divide the largest of them, got {sizes}",
-            "pass None for an argument that each rank needs in full",
+            f"expected sizes along in_dims that all divide the largest one, got {sizes}",
+            "Use None in in_dims for any argument that every rank needs in full.",
         )
 
 
@@ -369,8 +371,9 @@ def _combine(local: Tensor, out_dim: object, units: _Units, original: Layout | N
         shape = tuple(local.shape)
         raise _invalid_call_error(
             units.exchange,
-            f"expected a multiple of {own_unit_count} rows along out_dims, got {shape}",
-            "name the dimension that corresponds to in_dims",
+            f"expected the result's size along out_dims to be a multiple of {own_unit_count}, got"
+            f" shape {shape}",
+            "Set out_dims to the result dimension that corresponds to in_dims.",
         )
     layout = units.layout(dim, rows_per_unit)
     with disable_subclass_functions():
@@ -411,7 +414,7 @@ def _broadcast_dims(
         return [dims] * len(values)
     if len(dims) != len(values):
         problem = f"expected {len(values)} entries in {name}, got {dims}"
-        hint = "give one for each positional argument and for each result"
+        hint = "Pass one in_dims entry per positional argument and one out_dims entry per result."
         raise _invalid_call_error(exchange, problem, hint)
     return dims
 
@@ -420,8 +423,11 @@ def _negative_dim(x: Tensor, dim: object, name: str, exchange: Exchange) -> int:
     ndim = x.dim()
     if not isinstance(dim, int) or not -ndim <= dim < ndim:
         shape = tuple(x.shape)
-        problem = f"expected a dimension of shape {shape} in {name}, got {dim!r}"
-        hint = 'use None for an argument without that dimension, and "sum" for such a result'
+        problem = f"expected {name} to be a valid dimension for shape {shape}, got {dim!r}"
+        hint = (
+            'If the tensor doesn\'t have the mapped dimension, use None in in_dims or "sum" in'
+            " out_dims."
+        )
         raise _invalid_call_error(exchange, problem, hint)
     if dim < 0:
         return dim
@@ -431,13 +437,15 @@ def _negative_dim(x: Tensor, dim: object, name: str, exchange: Exchange) -> int:
 def _check_outputs(outputs: Sequence[object], exchange: Exchange) -> None:
     has_sharded = any(isinstance(y, ShardedTensor) for y in outputs)
     if has_sharded:
-        problem = "the function uses a sharded tensor that is not an argument"
+        problem = "the function uses a sharded tensor that wasn't passed as an argument"
         raise _invalid_call_error(exchange, problem, _PASS_AS_ARGUMENT)
     has_only_tensors = all(y is None or isinstance(y, Tensor) for y in outputs)
     if not has_only_tensors:
         types = [type(y).__name__ for y in outputs]
-        problem = f"expected tensors as results, got {types}"
-        raise _invalid_call_error(exchange, problem, "return numbers as tensors")
+        problem = f"expected the function to return tensors, got {types}"
+        raise _invalid_call_error(
+            exchange, problem, "Convert any numbers to tensors before returning them."
+        )
 
 
 def _invalid_call_error(exchange: Exchange, problem: str, hint: str) -> CollectivesError:
@@ -478,7 +486,9 @@ def _find_unused_inputs(
         visited.add(node)
         is_leaf = hasattr(node, "variable")  # Only AccumulateGrad has this attribute.
         if is_leaf:
-            problem = "the function uses a tensor that requires grad and is not an argument"
+            problem = (
+                "the function uses a tensor that requires grad but wasn't passed as an argument"
+            )
             raise _invalid_call_error(exchange, problem, _PASS_AS_ARGUMENT)
         if node in inputs_by_node:
             continue
@@ -524,8 +534,9 @@ def _compare_with_single_process(
             sharded = next(filter(is_split, args))
             raise _invalid_call_error(
                 layout_of(sharded).exchange,
-                f"{name} differs from that of one process {difference}",
-                "choose in_dims along which the function is independent, or do not map it",
+                f"{name} differs from a single-process run {difference}",
+                "Set in_dims to dimensions whose slices the function processes independently. If"
+                " there aren't any, don't use local_map.",
             )
 
 
@@ -569,7 +580,7 @@ def _describe_difference(actual: Tensor, expected: Tensor) -> str | None:
     if actual.shape != expected.shape:
         actual_shape = tuple(actual.shape)
         expected_shape = tuple(expected.shape)
-        return f"in shape, {actual_shape} instead of {expected_shape}"
+        return f"in shape: got {actual_shape}, expected {expected_shape}"
     tolerance = 0.0
     is_rounded = expected.is_floating_point() or expected.is_complex()
     if is_rounded and expected.numel():

@@ -86,8 +86,8 @@ def _check_unmodified(x: Tensor, version: int) -> Tensor:
     if tensor_version(x) != version:
         raise RuntimeError(
             "one of the variables needed for gradient computation has been modified by an inplace"
-            f" operation: a tensor of the local shape {tuple(x.shape)}, which an operation on a"
-            " ShardedTensor has saved. Modify a clone of it instead"
+            f" operation: a tensor with local shape {tuple(x.shape)} that was saved by a"
+            " ShardedTensor operation. Clone the tensor before modifying it."
         )
     return x
 

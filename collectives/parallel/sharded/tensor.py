@@ -158,7 +158,7 @@ class ShardedTensor(Tensor):
 
     def __repr__(self) -> str:  # type: ignore[override]
         # Don't show the values, since printing has to work when only one rank does it.
-        sharding = "a view of sharded rows"
+        sharding = "deferred view"
         if is_split(self):
             splits = sorted(self._contents.layout.splits.items())
             counts = {self.dim() + dim: split.counts for dim, split in splits}
@@ -251,7 +251,10 @@ def layout_of(x: object) -> Layout:
     if not isinstance(x, ShardedTensor):
         raise NoRuleError("its main input to be the sharded one")
     if x._contents.views:
-        raise NoRuleError("whole rows, but an earlier view or reshape has cut across the shards")
+        raise NoRuleError(
+            "a tensor sharded into complete rows, but an earlier view or reshape cut across the"
+            " shards"
+        )
     return x._contents.layout
 
 
@@ -266,7 +269,9 @@ def contents_of(x: Tensor, *, write: bool = False) -> Contents:
 
 
 def unsupported(
-    x: Tensor, problem: str, hint: str = "call collectives.parallel.full_tensor on it first"
+    x: Tensor,
+    problem: str,
+    hint: str = "Call collectives.parallel.full_tensor on the tensor first.",
 ) -> CollectivesError:
     """Return the error to raise if an operation can't give exact results for sharded ``x``."""
     exchange = contents_of(x).layout.exchange

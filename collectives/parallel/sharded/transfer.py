@@ -87,9 +87,9 @@ def communicating() -> Iterator[None]:
             yield
     except ExchangeError as error:
         error.args = (
-            f"{error}\nThis exchange was part of an operation on a ShardedTensor, which all ranks"
-            " that share the tensor must run. For code that runs on one rank, such as logging or"
-            " saving, first call collectives.parallel.full_tensor on all ranks.",
+            f"{error}\nThis exchange was part of an operation on a ShardedTensor. Every rank that"
+            " shares the tensor must run that operation. For code that runs on one rank, such as"
+            " logging or saving, first call collectives.parallel.full_tensor on all ranks.",
         )
         raise
 

@@ -127,7 +127,7 @@ def test_the_ring_names_what_it_cannot_reproduce() -> None:
         (*model_and_batches("gemma3"), "a mask other than a causal band or padding"),
     ]
     for model, batches, message in cases:
-        with pytest.raises(ArgumentError, match=f'{message}.*pass method="auto"'):
+        with pytest.raises(ArgumentError, match=f'{message}.*Pass method="auto"'):
             sharding_error(model, batches, method="ring")
 
 

@@ -180,7 +180,7 @@ def test_a_cache_is_complete_or_cannot_be_used() -> None:
     def program(adapter: Adapter) -> None:
         exchange = Exchange(Ring, adapter)
         model = context_parallel(deepcopy(original), exchange)
-        with pytest.raises(ArgumentError, match="pass use_cache=True"):
+        with pytest.raises(ArgumentError, match="Pass use_cache=True"):
             model(tokens[:, 30:], **{name: model(tokens[:, :30])[name]})
         cache = model(tokens[:, :30], use_cache=True)[name]
         torch.testing.assert_close(model(tokens[:, 30:], **{name: cache}).logits, expected)

@@ -34,7 +34,7 @@ def assert_rejected(model: Any, message: str) -> None:
     """Check the error, and that the model is as it was."""
     before = [dict(vars(module)) for module in model.modules()]
     pattern = (
-        rf"context_parallel: transformers \d\S+ {message}; .*tested \(5.20 and .*pass embedding="
+        rf"context_parallel: transformers \d\S+ {message}\. .*tested \(5.20 and .*pass embedding="
     )
     with pytest.raises(ArgumentError, match=pattern):
         context_parallel(model, Exchange(Ring, RawDDPAdapter(alone=True)), fused_loss=True)

@@ -755,7 +755,7 @@ def test_sentence_transformers(rank: int, world_size: int, tmp_path: Path) -> No
 def test_a_loss_that_gathers_from_all_ranks_is_rejected(rank: int, tmp_path: Path) -> None:
     with launch(tmp_path / "store", rank, 2):
         trainer = sentence_job(tmp_path, gather_across_devices=True)
-        with pytest.raises(ArgumentError, match="pass gather_across_devices=False"):
+        with pytest.raises(ArgumentError, match="Pass gather_across_devices=False"):
             HFTrainerAdapter(trainer, replicate="ring")
 
 
@@ -923,7 +923,7 @@ def test_a_forgotten_line_raises(rank: int, tmp_path: Path) -> None:
         trainer = plain(tmp_path)
         HFTrainerAdapter(trainer, replicate="ring")
         for stage in (trainer.train, trainer.evaluate):
-            with pytest.raises(ArgumentError, match=r"call context_parallel\(trainer.model"):
+            with pytest.raises(ArgumentError, match=r"Call context_parallel\(trainer.model"):
                 stage()
 
         trainer = plain(tmp_path)
@@ -1014,7 +1014,7 @@ def test_the_axes_of_the_model_and_of_the_adapter_must_agree(rank: int, tmp_path
         for replicate in ("data", ("data", "context")):
             trainer = plain(tmp_path)
             convert(trainer, mesh_for(4), replicate=replicate)
-            with pytest.raises(ArgumentError, match=r"split along.*pass replicate=\('context',\)"):
+            with pytest.raises(ArgumentError, match=r"split along.*Pass replicate=\('context',\)"):
                 trainer.train()
         trainer = plain(tmp_path)
         convert(trainer, mesh_for(4), replicate=("context",))
@@ -1038,7 +1038,7 @@ def test_a_forgotten_line_in_a_plain_loop_raises(rank: int, tmp_path: Path) -> N
         with pytest.raises(ArgumentError, match=r"before accelerator.prepare\(\)"):
             loop.run()
 
-        with pytest.raises(ArgumentError, match="model= only with an Accelerator"):
+        with pytest.raises(ArgumentError, match="model= is only supported with an Accelerator"):
             HFTrainerAdapter(plain(tmp_path), replicate="ring", model=loop.model)
 
 
@@ -1065,5 +1065,5 @@ def test_a_missing_name_is_rejected_before_anything_is_changed(
 
 
 def test_another_object_raises() -> None:
-    with pytest.raises(ArgumentError, match="expected a Trainer of transformers"):
+    with pytest.raises(ArgumentError, match="expected a transformers Trainer"):
         HFTrainerAdapter(transformers.Trainer)  # type: ignore[arg-type]

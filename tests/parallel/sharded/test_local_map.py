@@ -124,18 +124,18 @@ WEIGHT = nn.Parameter(noise(4))
 @pytest.mark.parametrize(
     ("function", "in_dims", "out_dims", "message"),
     [
-        (running_sum, 2, 2, "result 0 differs from that of one process in"),
+        (running_sum, 2, 2, "result 0 differs from a single-process run in"),
         (torch.mean, 2, "sum", "result 0 differs"),
         (WrongBackward.apply, 2, 2, "the gradient of tensor 0 differs"),
-        (lambda x: x[:, :, :2], 2, 2, "expected a multiple of [67] rows"),
-        (lambda x: x[:, :1].expand(-1, 3, -1, -1), 1, 1, "differs from that of one process in sh"),
-        (lambda x: x * WEIGHT.exp(), 2, 2, "requires grad and is not an argument"),
-        (lambda x: (x, 1), 2, 2, "expected tensors as results"),
-        (lambda x: x.mul_(2), 1, 1, "writes to an argument"),
+        (lambda x: x[:, :, :2], 2, 2, "to be a multiple of [67], got shape"),
+        (lambda x: x[:, :1].expand(-1, 3, -1, -1), 1, 1, "differs from a single-process run in sh"),
+        (lambda x: x * WEIGHT.exp(), 2, 2, "requires grad but wasn't passed as an argument"),
+        (lambda x: (x, 1), 2, 2, "expected the function to return tensors"),
+        (lambda x: x.mul_(2), 1, 1, "modifies an argument in place"),
         (lambda x: x.data.zero_(), 1, 1, "tensor 0 after the call differs"),
-        (torch.sum, 2, 2, r"expected a dimension of shape \(\) in out_dims"),
+        (torch.sum, 2, 2, r"expected out_dims to be a valid dimension for shape \(\)"),
         (torch.sin, (2, 2), 2, "expected 1 entries in in_dims"),
-        (torch.sin, 4, 2, "in in_dims, got 4"),
+        (torch.sin, 4, 2, "in_dims to be a valid dimension .*, got 4"),
         (torch.sin, (None,), 2, "expected sizes along in_dims"),
     ],
 )
@@ -149,7 +149,7 @@ def test_captured_tensors_can_be_passed_as_arguments() -> None:
     def captured(x: Tensor) -> Any:
         return local_map(lambda _: x, 2, 2)(x)
 
-    with pytest.raises(ArgumentError, match="sharded tensor that is not an argument"):
+    with pytest.raises(ArgumentError, match="sharded tensor that wasn't passed as an argument"):
         on_mesh(lambda split: captured(split()), X, (2,))
 
     linear = nn.Linear(4, 4).double()

@@ -99,7 +99,7 @@ def _working_dims(
     if func.overloadpacket in _USE_LAST_DIM_BY_DEFAULT:
         arguments.setdefault("dim", -1)
     has_dim = "dim" in arguments and arguments["dim"] != []
-    require(has_dim, "a dim argument that names unsharded dimensions")
+    require(has_dim, "a dim argument that only lists unsharded dimensions")
     return negative_dims(x, arguments["dim"])
 
 
@@ -121,7 +121,7 @@ def _pad_unsharded_dims(func: Operator, x: Tensor, pad: Sequence[int], value: fl
     for index, width in enumerate(pad):
         dim = -1 - index // 2
         if width != 0:
-            require(dim not in layout.splits, "no padding of a sharded dimension")
+            require(dim not in layout.splits, "the sharded dimensions to be left unpadded")
     return _on_local_rows(func, x, pad, value)
 
 

@@ -72,10 +72,10 @@ def _attention(
     layout = layout_of(query)
     batch_layout = layout.without([_TOKENS])
     require(_FEATURES not in layout.splits, "unsharded features")
-    require(query.numel() > 0, "queries that are not empty")
+    require(query.numel() > 0, "non-empty queries")
     _require_matching_shapes(query, key, value, batch_layout)
     has_two_masks = attn_mask is not None and is_causal
-    require(not has_two_masks, "either attn_mask or is_causal")
+    require(not has_two_masks, "at most one of attn_mask and is_causal")
     query, key, value = autocast_inputs(query, key, value)
     have_same_dtype = query.dtype == key.dtype == value.dtype
     require(have_same_dtype, "queries, keys and values of the same dtype")
@@ -94,10 +94,10 @@ def _require_matching_shapes(
     values_match = key.shape[:_FEATURES] == value.shape[:_FEATURES]
     require(values_match, "one value for each key")
     features_match = key.size(_FEATURES) == query.size(_FEATURES)
-    require(features_match, "as many features in keys as in queries")
+    require(features_match, "queries and keys with the same number of features")
     # The keys get sharded by sample and head in the same way as the queries.
     batches_match = fits(batch_layout, key.shape)
-    require(batches_match, "keys for each sharded sample or head of the queries")
+    require(batches_match, "keys that match the queries in the sharded batch and head dimensions")
 
 
 # ---- attention with gathered keys ----------------------------------------------------------------

@@ -194,7 +194,7 @@ _FUSED = FusedNormKernels()
 def choose_kernels(x: Tensor) -> PlainNormKernels:
     """Return the fused kernels if they pass the self-check for ``x``'s device and dtype."""
     compare = partial(_compare, x.device, x.dtype)
-    if passes_self_check("A kernel of SyncBatchNorm", x.device, x.dtype, compare):
+    if passes_self_check("A SyncBatchNorm kernel", x.device, x.dtype, compare):
         return _FUSED
     return _PLAIN
 

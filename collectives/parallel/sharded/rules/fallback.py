@@ -133,8 +133,8 @@ def _reject_if_memory_matters(func: Operator, x: ShardedTensor) -> None:
     is_collective = "c10d" in func.namespace
     if is_collective or func is aten.is_set_to.default:
         hint = (
-            "call collectives.parallel.full_tensor on it first. If it is a buffer, which DDP"
-            " broadcasts, keep it in a plain attribute instead"
+            "Call collectives.parallel.full_tensor on the tensor first. If it's a buffer that DDP"
+            " is broadcasting, store it in a plain attribute instead."
         )
         raise unsupported(x, f"{func.overloadpacket} needs a plain tensor", hint)
 
@@ -206,8 +206,11 @@ if hasattr(Tensor, "const_data_ptr"):  # Not available in older PyTorch versions
 @function_rule(*_METHODS_THAT_EXPOSE_MEMORY)
 def _reject_memory_access(func: Function, x: Tensor, /, *args: object, **kwargs: object) -> None:
     name = _METHODS_THAT_EXPOSE_MEMORY[func]
-    hint = "call collectives.parallel.full_tensor for the whole tensor, or to_local for the shard"
-    raise unsupported(x, f"{name} needs a tensor that has memory of its own", hint)
+    hint = (
+        "Call collectives.parallel.full_tensor to get the full tensor, or to_local to get this"
+        " rank's shard."
+    )
+    raise unsupported(x, f"{name} needs a tensor with its own storage", hint)
 
 
 def _gathered_copy(x: Tensor) -> Tensor:

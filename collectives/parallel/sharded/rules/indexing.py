@@ -35,7 +35,7 @@ _ALL = slice(None)
 
 # Requirements shared by x[mask] and x[mask] = value.
 _ONLY_A_MASK = "a mask to be its only tensor index"
-_FITTING_MASK = "a mask with the shape of the dimensions that it indexes"
+_FITTING_MASK = "a mask whose shape matches the dimensions it indexes"
 
 
 # ---- x[index] ------------------------------------------------------------------------------------
@@ -151,7 +151,7 @@ def _items_of(entry: object) -> list[_Item]:
     if type(entry) is int or isinstance(entry, np.integer):
         return [int(entry)]
     if not isinstance(entry, Tensor):
-        raise NoRuleError("an index of integers, slices and tensors, without None")
+        raise NoRuleError("an index that only contains integers, slices and tensors (not None)")
     # PyTorch reads the value of a 0-dim tensor and treats it like a Python scalar.
     require(entry.dim() > 0, "index tensors with at least one dimension")
     if entry.dtype == torch.bool:
@@ -285,8 +285,8 @@ def _fill_by_mask(
     # accumulate, it would broadcast a non-scalar value instead of scattering it, and it would
     # promote the dtype.
     require(not accumulate, "accumulate=False")
-    require(value.dim() == 0, "a single value to assign")
-    require(value.dtype == x.dtype, "a value with the dtype of the tensor")
+    require(value.dim() == 0, "a scalar value to assign")
+    require(value.dtype == x.dtype, "a value with the same dtype as the tensor")
     first_dim = len(leading)
     end_dim = first_dim + mask.dim()
     masked_shape = x.shape[first_dim:end_dim]
@@ -388,7 +388,7 @@ def _gather(_: Function, x: Tensor, dim: int, index: Tensor) -> Tensor:
     spans_others = fits(others, index.shape)
     require(spans_others, "an index that spans the other sharded dimensions")
     require(index.dim() == x.dim(), "an index with as many dimensions as its input")
-    require(index.numel() > 0, "an index that is not empty")
+    require(index.numel() > 0, "a non-empty index")
     _require_small_selection(selected=index.shape[dim], available=x.shape[dim])
 
     def select(local: Tensor, rows: _Indices) -> Tensor:

@@ -92,7 +92,7 @@ def _sources(x: Tensor, dim: int, dtype: torch.dtype, options: Mapping[str, Any]
     if mode == "nearest" and is_2d_or_3d and ratio in (1, 2):
         repeated_rows = indices.repeat_interleave(int(ratio))
         kernels_agree = sources.equal(repeated_rows)
-        require(kernels_agree, "size= in place of a scale_factor that is just above 1 or 2")
+        require(kernels_agree, "size= instead of a scale_factor that is just above 1 or 2")
     return sources
 
 

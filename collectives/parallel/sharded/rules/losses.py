@@ -29,8 +29,8 @@ _BINARY_LOSSES = (F.binary_cross_entropy, F.binary_cross_entropy_with_logits)
 
 def _require_known_reduction(reduction: str, options: Mapping[str, object]) -> None:
     require(reduction in ("none", "sum", "mean"), "a reduction of 'none', 'sum' or 'mean'")
-    require(options.get("size_average") is None, "reduction= in place of size_average=")
-    require(options.get("reduce") is None, "reduction= in place of reduce=")
+    require(options.get("size_average") is None, "reduction= instead of size_average=")
+    require(options.get("reduce") is None, "reduction= instead of reduce=")
 
 
 def _reduce(losses: Tensor, reduction: str) -> Tensor:
@@ -54,7 +54,7 @@ def _elementwise_loss(
     func: Function, x: Tensor, target: Tensor, *, reduction: str, **options: object
 ) -> Tensor:
     _require_known_reduction(reduction, options)
-    require(x.shape == target.shape, "a target with the shape of its input")
+    require(x.shape == target.shape, "a target with the same shape as its input")
     if func not in _BINARY_LOSSES:
         # Leave weighted losses to PyTorch, which computes them with operators that already keep the
         # tensors sharded.
@@ -83,7 +83,10 @@ def _classification_loss(
     has_labels = target.shape != x.shape
     if has_labels:
         shape_without_classes = (len(x), *x.shape[2:])
-        require(target.shape == shape_without_classes, "one label for each row of its input")
+        require(
+            target.shape == shape_without_classes,
+            "a target with its input's shape, minus the class dimension",
+        )
     layout = _layout_of_scores(x, target, has_labels=has_labels)
     require(class_dim not in layout.splits, "unsharded classes")
 

@@ -66,7 +66,7 @@ def _batch_norm(
     layout = layout_of(x)
     require(x.dim() > 1, "an input with a channel dimension")
     require(channel_dim(x) not in layout.splits, "unsharded channels")
-    require(x.numel() > 0, "a tensor that is not empty")
+    require(x.numel() > 0, "a non-empty tensor")
     layout = without_empty_shards(layout)
     local = localize(x, layout)
     per_channel_arguments = (running_mean, running_var, weight, bias)
@@ -149,7 +149,7 @@ def _layout_for_groups(x: Tensor) -> Layout:
     """Return the layout to use for computing group or instance norm."""
     layout = layout_of(x)
     require_only_spatial_splits(x)
-    require(x.numel() > 0, "a tensor that is not empty")
+    require(x.numel() > 0, "a non-empty tensor")
     return without_empty_shards(layout)
 
 
@@ -181,7 +181,9 @@ def _layer_norm(func: Function, x: Tensor, shape: Sequence[int], **options: Any)
         return assemble(y, layout)
 
     trailing_shape = x.shape[-len(shape) :]
-    require(trailing_shape == tuple(shape), "an input that ends in normalized_shape")
+    require(
+        trailing_shape == tuple(shape), "an input whose trailing dimensions match normalized_shape"
+    )
     eps = options["eps"]
     # With eps=None, the rms_norm kernel picks its own value.
     require(eps is not None, "an explicit eps")

@@ -18,7 +18,9 @@ T = TypeVar("T")
 Dims = int | Sequence[int] | None
 # The text that completes "The rule needs ..." in a GatherWarning when all of a rule's sharded
 # operands are deferred views.
-FULL_ROWS = "whole rows, but an earlier view or reshape has cut across the shards"
+FULL_ROWS = (
+    "a tensor sharded into complete rows, but an earlier view or reshape cut across the shards"
+)
 
 
 def common_layout(operands: Sequence[object], shape: Sequence[int]) -> Layout:
@@ -93,9 +95,9 @@ def localize_if_tensor(argument: T, layout: Layout) -> T:
 def negative_dim(x: Tensor, dim: int) -> int:
     """Convert a single ``dim`` argument to a negative index."""
     is_integer = hasattr(dim, "__index__")  # For named tensors, dim may be a string.
-    require(is_integer, "dimensions that are integers")
+    require(is_integer, "integer dimensions")
     ndim = x.dim()
-    require(-ndim <= dim < ndim, "dimensions that the tensor has")
+    require(-ndim <= dim < ndim, "dimensions that are in range")
     all_dims = range(-ndim, 0)
     return all_dims[dim]
 
@@ -109,7 +111,7 @@ def negative_dims(x: Tensor, dim: Dims) -> list[int]:
         return [negative_dim(x, dim)]
     dims = [negative_dim(x, item) for item in dim]
     are_distinct = len(set(dims)) == len(dims)
-    require(are_distinct, "dimensions that are not repeated")
+    require(are_distinct, "distinct dimensions")
     return dims or all_dims
 
 

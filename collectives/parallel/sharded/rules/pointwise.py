@@ -185,7 +185,7 @@ def _pointwise_in_place(func: Operator, x: Tensor, /, *args: object, **kwargs: o
     require(not has_tensor_keyword, "its tensors as positional arguments")
     others = [y for y in args if isinstance(y, Tensor)]
     result_shape = broadcast_shape([x, *others])
-    require(result_shape == x.shape, "operands that broadcast to its first one")
+    require(result_shape == x.shape, "operands that broadcast to the first operand's shape")
     local_args = [localize_if_tensor(y, layout) for y in args]
     local = contents_of(x, write=True).local
     func(local, *local_args, **kwargs)

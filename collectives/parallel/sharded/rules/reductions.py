@@ -54,7 +54,7 @@ def _reduce_locally(func: Operator, x: Tensor, /, *args: object, **kwargs: objec
     if func.overloadpacket in _STATISTICS and x.is_floating_point():
         # For an empty shard, the kernel would warn that it has too few degrees of freedom.
         has_empty_shards = layout_of(x).has_empty_shards()
-        require(not has_empty_shards, "rows on every rank")
+        require(not has_empty_shards, "a non-empty shard on every rank")
     return along_unsharded_dims(func, x, *args, **kwargs)
 
 
@@ -216,9 +216,9 @@ def _reduce_in_two_stages(reduce: _Reduction, x: Tensor, dim: Dims, keepdim: boo
     layout = layout_of(x)
     dims = negative_dims(x, dim)
     reduced_splits = layout.only(dims).splits
-    require(reduced_splits, "a sharded dimension among those that it reduces")
-    require(dim != [], "a dim argument that is not empty")
-    require(x.numel() > 0, "a tensor that is not empty")
+    require(reduced_splits, "at least one of the reduced dimensions to be sharded")
+    require(dim != [], "a non-empty dim argument")
+    require(x.numel() > 0, "a non-empty tensor")
 
     local_result = _reduce_shard(reduce, localize(x, layout), dims)
     splits = {dim: _one_row_per_owner(split) for dim, split in reduced_splits.items()}
@@ -327,7 +327,7 @@ def _position_of_extremum(
     ``[3, 1 | 2, 7 | 7, 0]``, the three ranks propose 6, 3 and 4.
     """
     layout = layout_of(x)
-    require(x.numel() > 0, "a tensor that is not empty")
+    require(x.numel() > 0, "a non-empty tensor")
     require(x.dtype != torch.bool, "a dtype other than bool")
     if dim is None:
         position: Tensor = func(x.flatten(), 0)
@@ -393,7 +393,7 @@ def _bincount(
     layout = layout_of(x)
     require(weights is None, "a call without weights")
     is_vector = x.dim() == 1
-    require(is_vector and x.numel() > 0, "a vector that is not empty")
+    require(is_vector and x.numel() > 0, "a non-empty vector")
     largest = int(x.max())  # All ranks need the same number of bins.
     bin_count = max(minlength, largest + 1)
     counts = func(localize(x, layout), None, bin_count)

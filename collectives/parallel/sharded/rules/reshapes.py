@@ -49,7 +49,7 @@ def reshape_splits(
         >>> list(splits), splits[-2].owners.tolist()
         ([-2], [0, 1, 0, 1, 0, 1])
     """
-    require(math.prod(new_shape) > 0, "a tensor that is not empty")
+    require(math.prod(new_shape) > 0, "a non-empty tensor")
     # A dimension is unaffected if the new shape has one with the same size and period.
     new_dims = {}
     for dim in range(-len(new_shape), 0):
@@ -121,4 +121,6 @@ def _find_dimension(split: Split, period: int, shape: Sequence[int]) -> tuple[in
         if first_period.tiled(new_repeats) == elements:
             lengths = first_period.lengths // new_row_size
             return dim, Split(split.group, first_period.owners, lengths)
-    raise NoRuleError("a shape in which one dimension determines the owner of an element")
+    raise NoRuleError(
+        "a new shape that can be sharded along a single dimension without moving data"
+    )

@@ -141,7 +141,7 @@ def _roll(_: Operator, x: Tensor, shifts: list[int], dims: list[int] | None = No
     dims = dims or []
     require(dims, "a dims argument")  # Without dims, PyTorch rolls the flattened tensor.
     require(len(dims) == len(shifts), "one shift for each of its dims")
-    require(x.numel() > 0, "a tensor that is not empty")
+    require(x.numel() > 0, "a non-empty tensor")
     for shift, dim in zip(shifts, dims, strict=True):
         new_first_row = -shift % x.shape[dim]
         head, tail = x.tensor_split([new_first_row], dim)
@@ -171,7 +171,7 @@ def _flip(func: Operator, x: Tensor, dims: list[int]) -> Tensor:
 def _repeat(func: Operator, x: Tensor, repeats: list[int]) -> Tensor:
     """Repeat each shard, and repeat the pattern of owners to match."""
     layout = layout_of(x)
-    require(len(repeats) >= x.dim(), "a number of repeats for every dimension")
+    require(len(repeats) >= x.dim(), "a repeat count for every dimension")
     splits = {}
     for dim, split in layout.splits.items():
         count = repeats[dim]

@@ -103,7 +103,7 @@ def _convolution_windows(
         is_padding_valid = padding == "same" and max(stride) == 1
     else:
         is_padding_valid = len(padding) == ndim and min(padding) >= 0
-    require(is_padding_valid, "a valid padding")
+    require(is_padding_valid, "a valid padding argument")
 
     windows = {}
     for dim in range(-ndim, 0):
@@ -225,7 +225,7 @@ def _adaptive_pool(
     pooling = _ADAPTIVE_POOLINGS[func]
     require_split(x)
     leading_count = x.dim() - pooling.ndim
-    require(leading_count in (1, 2), "channels and at most one batch dimension")
+    require(leading_count in (1, 2), "a channel dimension and at most one batch dimension")
     require(not return_indices, "return_indices=False")
     # Pool a single element to find the result dtype under autocast.
     element_shape = [1] * x.dim()
@@ -301,7 +301,7 @@ def _pad(func: Function, x: Tensor, pad: Sequence[int], **options: object) -> Te
     output_sizes = {}
     for dim, padding in paddings.items():
         size = x.shape[dim]
-        require(min(padding) >= 0, "circular padding that is not negative")
+        require(min(padding) >= 0, "non-negative circular padding")
         require(max(padding) <= size, "circular padding that wraps around at most once")
         output_sizes[dim] = padding.output_size(size)
         widths[_pad_index_of(dim)] = [0, 0]

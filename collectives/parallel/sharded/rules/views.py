@@ -110,8 +110,9 @@ def _deferred_view(call: _ViewCall, kwargs: Mapping[str, object]) -> Contents:
         if in_copy is None:
             raise unsupported(
                 call.x,
-                "as_strided cannot reach memory outside of a view, or step unevenly over its gaps",
-                "call as_strided on the tensor that the view was taken from",
+                "as_strided cannot access memory outside of a view, or stride unevenly across the"
+                " gaps between its elements",
+                "Call as_strided on the view's base tensor instead.",
             )
         args = (in_copy.shape, in_copy.stride, in_copy.offset)
 
@@ -285,7 +286,7 @@ def _local_view(call: _ViewCall) -> Contents:
     if make_view is None:
         make_view = _LOCAL_VIEWS.get(call.func.overloadpacket)
     if make_view is None:
-        raise NoRuleError("a view that consists of whole rows")
+        raise NoRuleError("a view that consists of complete rows")
     return make_view(call, layout)
 
 

@@ -56,7 +56,10 @@ def test_an_fft_has_the_strides_of_single_process() -> None:
 GATHERED: dict[str, tuple[Function, str | None]] = {
     "cumsum": (lambda x: x.cumsum(2), "a dim that is not sharded"),
     "fft": (lambda x: torch.fft.rfft2(x).abs(), "a dim that is not sharded"),
-    "padded fft": (lambda x: torch.fft.rfft(x, 9, 2).abs(), "no padding of a sharded dimension"),
+    "padded fft": (
+        lambda x: torch.fft.rfft(x, 9, 2).abs(),
+        "the sharded dimensions to be left unpadded",
+    ),
 }
 
 

@@ -168,4 +168,4 @@ def test_faulty_kernel_on_one_rank_is_replaced(rank: int) -> None:
             check(make_norm().double(), image, split)
         messages = [str(warning.message) for warning in caught if warning.category is KernelWarning]
         assert len(messages) == (rank == 0), name
-        assert all("SyncBatchNorm failed its self-check" in message for message in messages)
+        assert all("SyncBatchNorm kernel failed its self-check" in message for message in messages)

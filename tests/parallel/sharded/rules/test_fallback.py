@@ -23,7 +23,7 @@ def scale_diagonal(x: Tensor) -> Tensor:
 GATHERED: dict[str, tuple[Function, str | None]] = {
     "no rule": (lambda x: torch.linalg.qr(x).Q, None),
     "write to a sharded tensor": (lambda x: x.clone().tril_(), None),
-    "write to a deferred view": (scale_diagonal, "whole rows"),
+    "write to a deferred view": (scale_diagonal, "a tensor sharded into complete rows"),
 }
 
 

@@ -40,7 +40,7 @@ GATHERED: dict[str, tuple[Function, str | None]] = {
     ),
     "scale on which torch's kernels disagree": (
         lambda x: F.interpolate(x, scale_factor=1.1),
-        "size= in place of a scale_factor",
+        "size= instead of a scale_factor",
     ),
 }
 

@@ -75,6 +75,6 @@ def test_as_strided_of_a_view(name: str, shape: tuple[int, ...]) -> None:
 
 @pytest.mark.parametrize("offset", [0, 380])
 def test_memory_outside_of_a_slice_is_rejected(offset: int) -> None:
-    with pytest.raises(CollectivesError, match="call as_strided on the tensor that the view was"):
+    with pytest.raises(CollectivesError, match="Call as_strided on the view's base tensor"):
         run(lambda x: (x * 2)[:, 1:3].as_strided((4,), (1,), offset), FIELD, (2,))
     check(lambda x: (x * 2).as_strided((4,), (1,), offset), FIELD, (2,))

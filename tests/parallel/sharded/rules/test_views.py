@@ -51,7 +51,7 @@ def test_operations_that_stay_sharded(name: str, placement: Placement) -> None:
 GATHERED: dict[str, tuple[Function, str | None]] = {
     "view": (
         lambda x: x.view(2, 4, 5, 7)[:, :, :, :5].diagonal(0, 2, 3).exp(),
-        "whole rows, but an earlier view",
+        "a tensor sharded into complete rows, but an earlier view",
     ),
 }
 
