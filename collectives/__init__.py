@@ -53,7 +53,7 @@ import torch
 # Check the version first, because the modules below import names that older versions don't have.
 if torch.__version__ < "2.8.dev0":  # Allow 2.8 prereleases, e.g. in NVIDIA's containers.
     raise ImportError(
-        f"torch-collectives needs torch 2.8 or newer, but found {torch.__version__}; upgrade torch"
+        f"torch-collectives needs torch 2.8 or newer, but found {torch.__version__}. Upgrade torch."
     )
 
 from . import errors, functional

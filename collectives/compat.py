@@ -138,9 +138,9 @@ def _warn_if_detaching(
     if torch.is_grad_enabled() and any(x.requires_grad for x in tensors):
         exchange = find_exchange(group, *tensors)
         warnings.warn(
-            f"{operation} is not differentiable, but a tensor requires grad {at_rank(exchange)}, so"
-            f" it will get no gradient from the rank that receives it; use {alternative}, or"
-            " detach the tensor if that is intended",
+            f"{operation} is not differentiable, but it was given a tensor that requires grad"
+            f" {at_rank(exchange)}. The tensor won't get a gradient from the rank that receives"
+            f" it. Use {alternative} instead, or detach the tensor if this is intended.",
             stacklevel=3,
         )
 
@@ -157,6 +157,6 @@ def _group_rank(exchange: Exchange, group: ProcessGroup | None, rank: int) -> in
             exchange,
             "neighbour_exchange",
             f"expected the global rank of a group member ({shown}), got {rank}",
-            "see dist.get_global_rank()",
+            "To convert a group rank to a global rank, use dist.get_global_rank().",
         )
     return members.index(rank)

@@ -80,7 +80,12 @@ def validate_tensor(communicator: Communicator, operation: str, x: Tensor) -> Te
         x = x.clone()
         if type(x) is not Tensor:
             problem = f"expected a plain tensor, got a {type(x).__name__}"
-            raise rank_error(communicator, operation, problem, "exchange its contents")
+            raise rank_error(
+                communicator,
+                operation,
+                problem,
+                "Exchange the plain tensors that it wraps instead.",
+            )
     # Creating an alias also unwraps tensors that escaped from a finished torch.func transform.
     return x.as_subclass(Tensor)
 
@@ -89,15 +94,21 @@ def _find_rejection_reason(x: Tensor) -> tuple[str, str] | None:
     """Return the reason a tensor can't be sent and a suggested fix, or ``None`` if it's fine."""
     is_subclass = type(x) not in _PLAIN_CLASSES
     if is_subclass and hasattr(x, "fake_mode"):
-        return "a fake tensor has no data to send", "pass a real tensor"
+        return "a fake tensor has no data to send", "Pass a real tensor."
     if is_subclass and hasattr(x, "to_local"):
-        return "a DTensor spans several ranks", "exchange its local shard, x.to_local()"
+        return "a DTensor spans multiple ranks", "Exchange its local shard, x.to_local(), instead."
     if x.is_nested:
-        return "a nested tensor has no single shape", "exchange x.values() and x.offsets()"
+        return (
+            "a nested tensor doesn't have a single shape",
+            "Exchange x.values() and x.offsets() instead.",
+        )
     if x.layout is not torch.strided:
-        return f"expected a dense tensor, got layout {x.layout}", "exchange its indices and values"
+        return (
+            f"expected a dense tensor, got layout {x.layout}",
+            "Exchange its indices and values instead.",
+        )
     if x.is_meta:
-        return "a meta tensor has no data to send", "give shapes through like="
+        return "a meta tensor has no data to send", "To specify a result's shape, use like=."
     return None
 
 
@@ -108,10 +119,12 @@ def check_device_and_dtype(
     group_device = communicator.device
     if device != group_device and device.type != "cpu":
         problem = f"expected a tensor on {group_device}, got one on {device}"
-        raise rank_error(communicator, operation, problem, f"move it: x.to('{group_device}')")
+        raise rank_error(communicator, operation, problem, f"Move it with x.to('{group_device}').")
     if dtype in _QUANTIZED:
-        problem = "a quantized tensor loses its scale"
-        raise rank_error(communicator, operation, problem, "exchange x.int_repr() and the scale")
+        problem = "a quantized tensor would lose its scale"
+        raise rank_error(
+            communicator, operation, problem, "Exchange x.int_repr() and the scale instead."
+        )
 
 
 def common_device(
@@ -125,7 +138,7 @@ def common_device(
                 communicator,
                 plan.operation,
                 f"expected all tensors on one device, got {first} and {device}",
-                "move them, or exchange them in separate calls",
+                "Move them to the same device, or exchange them in separate calls.",
             )
     return first
 
@@ -136,7 +149,7 @@ def real_peers_error(where: Ranked, operation: str, obstacle: str) -> Exception:
         where,
         operation,
         f"this call needs data from other ranks, which {obstacle} cannot provide",
-        "in a dry run, send only tensors, pass shapes='same', and do not trace the call",
+        "In a dry run, send only tensors, pass shapes='same', and don't trace the call.",
     )
 
 
@@ -151,12 +164,14 @@ def check_plan(where: Ranked, plan: Plan, num_inputs: int, num_templates: int) -
             plan.operation,
             f"the plan has {len(plan.sends)} sends and {len(plan.receives)} receives,"
             f" but got {num_inputs} inputs and {num_templates} templates",
-            "pass one input per send, and one template per receive in default_like= or expected=",
+            "Pass one input per send, and one template per receive in default_like= or expected=.",
         )
     for transfer in plan.sends + plan.receives:
         if transfer.peer is not None and not 0 <= transfer.peer < where.size:
             problem = f"the plan's peer {transfer.peer} does not exist"
-            raise rank_error(where, plan.operation, problem, "use a rank of the Exchange, or None")
+            raise rank_error(
+                where, plan.operation, problem, "Use one of the Exchange's ranks, or None."
+            )
 
 
 def check_local_copies(
@@ -169,8 +184,8 @@ def check_local_copies(
     """Check that what a rank sends to itself matches what it expects, as envelopes do for peers."""
     sources = [receive.peer for receive in plan.receives]
     if sources.count(where.rank) != len(copies):
-        problem = "the plan receives from this rank itself without a matching send"
-        hint = "give each such receive its own channel, and a send on that channel"
+        problem = "the plan has this rank receive from itself without a matching send"
+        hint = "Give each of these receives its own channel, and add a send on that channel."
         raise rank_error(where, plan.operation, problem, hint)
     for i, j in copies:
         if sent[i] != expected[j]:
@@ -178,7 +193,7 @@ def check_local_copies(
                 where,
                 plan.operation,
                 f"like= expects {expected[j]}, but this rank sends {sent[i]} to itself",
-                "pass a like= with the shape and dtype of the input",
+                "Make sure like= has the same shape and dtype as the input.",
             )
 
 
@@ -195,8 +210,8 @@ def check_number_of_tensors(where: Ranked, plan: Plan, routes: Iterable[Route]) 
         raise rank_error(
             where,
             plan.operation,
-            f"expected at most {MAX_GRADIENTS} tensors for one peer in grad mode, got {most}",
-            "concatenate them, or use several calls",
+            f"expected at most {MAX_GRADIENTS} tensors per peer in grad mode, got {most}",
+            "Concatenate them, or split them across multiple calls.",
         )
 
 
@@ -210,7 +225,7 @@ def check_fill(where: Ranked, plan: Plan, specs: Sequence[Spec], fill: object) -
             where,
             plan.operation,
             f"fill must be a number, got {type(fill).__name__}",
-            "to fill with a tensor, replace the result after the exchange",
+            "To fill with a tensor, replace the result after the exchange.",
         )
     if fill == 0:
         return
@@ -220,7 +235,7 @@ def check_fill(where: Ranked, plan: Plan, specs: Sequence[Spec], fill: object) -
                 where,
                 plan.operation,
                 f"fill={fill!r} cannot be represented in {dtype}",
-                "use another fill value, or send each dtype separately",
+                "Use a different fill value, or send each dtype separately.",
             )
 
 

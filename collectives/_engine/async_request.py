@@ -115,9 +115,9 @@ class AsyncRequest(Request):
             raise rank_error(
                 self._call.communicator,
                 self._call.plan.operation,
-                "a CUDA graph is being captured, and its replays would not repeat an exchange that"
-                " started before it",
-                "call wait() before the capture, or start the exchange inside it",
+                "a CUDA graph is being captured, but this exchange started before the capture, so"
+                " replays wouldn't repeat it",
+                "Call wait() before the capture, or start the exchange inside it.",
             )
         self.complete()
         results = self.results

@@ -70,11 +70,11 @@ def _report_wrong_size(call: Call, handshake: Handshake, payload: Payload) -> No
             expected = receive.splits[position]
             if size != expected:
                 raise ExchangeMismatch(
-                    f"the sizes differ: rank {peer} sends a part of size {size}, but rank"
-                    f" {rank} expects size {expected} in {plan.operation}.\n{CORRECT_CAT_SIZES}"
+                    f"the sizes differ: rank {peer} sends a chunk of size {size}, but rank {rank}"
+                    f" expects size {expected} in {plan.operation}.\n{CORRECT_CAT_SIZES}"
                 )
     # Our sizes were all correct, so another rank must have found the mismatch. It won't reply to
     # this envelope, and waiting for it will raise that rank's error here.
     handshake.send(routes, dict.fromkeys(positions, 0))
     handshake.receive()
-    raise ExchangeMismatch("all sizes agree, but a rank has sent a corrupt checksum")
+    raise ExchangeMismatch("all sizes match, but a rank sent a corrupt checksum")

@@ -24,10 +24,10 @@ def check_captured_exchange(endpoint: Endpoint, communicator: Communicator, oper
         raise rank_error(
             communicator,
             operation,
-            "a CUDA graph is being captured, and its replays cannot verify that the ranks make the"
+            "a CUDA graph is being captured, and its replays cannot verify that all ranks make the"
             " same calls",
-            "exchange outside of the capture, or create the Exchange with verify=False and let all"
-            " ranks capture and replay together",
+            "Move the exchange outside the capture. Alternatively, create the Exchange with"
+            " verify=False and make sure that all ranks capture and replay together.",
         )
     if communicator.size > 1 and not communicator.connection.has_device_backend:
         raise rank_error(
@@ -35,16 +35,16 @@ def check_captured_exchange(endpoint: Endpoint, communicator: Communicator, oper
             operation,
             "a CUDA graph is being captured, but this group sends its tensors through the host,"
             " which replays would skip",
-            "exchange outside of the capture, or use NCCL with one GPU per rank",
+            "Move the exchange outside the capture, or use NCCL with one GPU per rank.",
         )
     if isinstance(endpoint.topology, Schedule):
         raise rank_error(
             communicator,
             operation,
-            "a CUDA graph is being captured, and its replays would not follow the Schedule to the"
-            " neighbors of the next step",
-            "capture one CUDA graph for each step of the period, each with an Exchange over"
-            " schedule[step]",
+            "a CUDA graph is being captured, and its replays would keep using the same neighbors"
+            " instead of following the Schedule",
+            "Capture a separate CUDA graph for each step in the period, using an Exchange over"
+            " schedule[step] for each one.",
         )
 
 
@@ -63,7 +63,7 @@ def check_captured_call(call: Call) -> None:
             communicator,
             operation,
             "a CUDA graph is being captured, and its replays would not exchange CPU tensors",
-            f"exchange them outside of the capture, or move them to {communicator.device}",
+            f"Exchange them outside the capture, or move them to {communicator.device}.",
         )
     elif call.routing.device_links:
         is_warm = call.routing.device_links <= communicator.connection.device_links
@@ -73,7 +73,7 @@ def check_captured_call(call: Call) -> None:
         raise rank_error(
             communicator,
             operation,
-            "a CUDA graph is being captured, but this call is new, so it may have to connect to"
-            " other ranks",
-            "run the same step, with the same shapes, before the capture",
+            "a CUDA graph is being captured, but this call hasn't run before, so it may need to"
+            " connect to other ranks",
+            "Warm up by running the same step with the same shapes before the capture.",
         )

@@ -50,7 +50,7 @@ def control_exchange(exchange: Exchange) -> Exchange:
     """
     settings = exchange._endpoint.settings
     adapter = _ContextOnlyAdapter(exchange._adapter)
-    return Exchange(settings.topology, adapter, name="checks of rank_local", verify=settings.verify)
+    return Exchange(settings.topology, adapter, name="rank_local checks", verify=settings.verify)
 
 
 def world_exchange(device: torch.device) -> Exchange:
@@ -59,7 +59,7 @@ def world_exchange(device: torch.device) -> Exchange:
     Its name appears in error messages, so that users don't go looking for these calls in their own
     code.
     """
-    return Exchange(Ring, GroupAdapter(default_group, device), name="checks of the adapter")
+    return Exchange(Ring, GroupAdapter(default_group, device), name="adapter checks")
 
 
 def is_equal_across_ranks(exchange: Exchange, operation: str, value: object) -> bool:
@@ -98,7 +98,7 @@ def run_on_all_ranks(
     for rank, problem in enumerate(gather_json(exchange, CallKey(operation), None, str | None)):
         if problem is not None:
             raise kind(
-                f"rank {rank} raised {problem}\nSo {operation} fails too {at_rank(exchange)}."
+                f"{operation} failed {at_rank(exchange)} because rank {rank} raised {problem}"
             )
     return result
 
@@ -125,8 +125,8 @@ def sync_despite_failure(exchange: Exchange, operation: str) -> None:
     failure = communicator.connection.shared_failure
     if failure is not None and failure.is_rank_lost:
         raise failure.to_error(
-            f"{failure.summary}.\nWithout that rank, {operation} is not possible"
-            f" {at_rank(exchange)}. Restart from the last checkpoint."
+            f"{failure.summary}.\nCannot run {operation} without that rank {at_rank(exchange)}."
+            " Restart from the last checkpoint."
         )
     communicator.release(f"called {operation} after a failure")
     gather_integers(exchange, CallKey(operation))

@@ -59,9 +59,9 @@ def check_same_tensors(tensors: Mapping[str, Tensor], exchange: Exchange) -> Non
         raise rank_error(
             exchange,
             "DDP",
-            f"only some ranks have {abbreviate(differing)}, which would be copied from rank 0 and"
-            " averaged",
-            "name every part that differs between ranks, as in"
-            f' rank_local(self, self.exchange, "{owner}", samples="split")',
+            f"only some ranks have {abbreviate(differing)}, but DDP would copy these tensors from"
+            " rank 0 and average their gradients",
+            "Pass everything that differs across ranks to rank_local, e.g. rank_local(self,"
+            f' self.exchange, "{owner}", samples="split").',
             kind=ExchangeMismatch,
         )

@@ -50,12 +50,13 @@ def warn_if_initial_values_differ(values: InitialValues, exchange: Exchange) -> 
     differing = [name for name in at_first if name not in kept]
     if differing and exchange.rank == 0:
         warnings.warn(
-            f"fit: the ranks have the same seed, but different values in {abbreviate(differing)},"
-            " which DDP overwrites with those of rank 0. If each rank has a part of its own,"
-            " such as some classes of a head, name it in rank_local. Keep a constant, such as a"
-            " tile of a mask, in a plain attribute instead of a buffer. If all ranks should start"
-            " from the values of rank 0, as when only it loads pretrained weights or the model was"
-            " built before seeding or with torch.empty, this is harmless",
+            f"fit: DDP will overwrite {abbreviate(differing)} with rank 0's values. They differ"
+            " across ranks even though all ranks use the same seed.\n"
+            "- For per-rank weights (e.g. a head sharded by class), use rank_local().\n"
+            "- For per-rank constants (e.g. a tile of a mask), use a plain attribute instead of a"
+            " buffer.\n"
+            "- If you want rank 0's values (e.g. only rank 0 loads pretrained weights, or the"
+            " model was built before seeding or with torch.empty), you can ignore this warning.",
             stacklevel=1,
         )
 

@@ -22,8 +22,8 @@ _MIN_IDLE_SHARE = 0.02
 _MIN_LEAD = 2
 _COLUMNS = ("operation", "calls", "bytes", "waiting", "waited for")
 _FOOTNOTES = (
-    "Calls and bytes (sent and received) include the backward pass. Waiting is a share of the",
-    "training time, measured on the host. The traffic of DDP and FSDP themselves is not counted.",
+    "Calls and bytes (sent and received) include the backward pass. Waiting is a percentage of",
+    "training time, measured on the host. DDP's and FSDP's own traffic is not counted.",
 )
 
 
@@ -251,7 +251,7 @@ def report(meter: Meter, world: Exchange | None) -> str:
         # Don't blame any peer, since a single rank can't tell whether its peers were slow or were
         # themselves waiting.
         unattributed = {operation: usage._replace(peer=None) for operation, usage in local.items()}
-        return format_table({0: unattributed}, title="Exchanges of this rank")
+        return format_table({0: unattributed}, title="Exchanges on this rank")
     rows = {operation: list(usage) for operation, usage in local.items()}
     gathered = world.all_gather([rows])
     ranks: dict[int, dict[str, Usage]] = {}

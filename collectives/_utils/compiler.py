@@ -29,8 +29,8 @@ def runs_on_host(function: F) -> F:
     The hint explains how to avoid the graph break, e.g. by passing ``shapes="same"``.
     """
     reason = (
-        "Shapes cannot be discovered in compiled code, and Python values cannot be sent. Pass"
-        " shapes='same', or sizes= to all_gather or gather, and send only tensors."
+        "Compiled code can't discover shapes or send Python values. Pass shapes='same' (or sizes="
+        " for all_gather and gather), and send only tensors."
     )
     return hide_from_dynamo(function, reason)
 

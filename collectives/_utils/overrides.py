@@ -30,8 +30,8 @@ class _InterceptedMethod:
         target = self.target()
         if target is None:
             raise ContextError(
-                f"{self.name}: this is a shallow copy of an object that has been freed; create it"
-                " with copy.deepcopy instead"
+                f"{self.name}: this is a shallow copy of an object that has been freed. Make the"
+                " copy with copy.deepcopy instead."
             )
         original = self.previous
         if original is None:

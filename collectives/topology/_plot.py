@@ -30,7 +30,7 @@ def import_pyplot() -> ModuleType:
         from matplotlib import pyplot
     except ImportError as error:
         raise ContextError(
-            "plot: matplotlib is not installed; run pip install matplotlib"
+            "plot: matplotlib is not installed. Install it with `pip install matplotlib`."
         ) from error
     return pyplot
 

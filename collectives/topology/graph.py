@@ -80,7 +80,7 @@ class Topology(ABC):
         if not _rows_sum_to_one(matrix) and not _columns_sum_to_one(matrix):
             raise TopologyError(
                 "spectral_gap: each rank's weights, including its self-weight, must sum to 1, got"
-                f" {matrix.sum(axis=1)}; omit self_weights= or use graph.metropolis()"
+                f" {matrix.sum(axis=1)}. Omit self_weights=, or use graph.metropolis()."
             )
         if self.size == 1:
             return 1.0
@@ -137,7 +137,7 @@ class Topology(ABC):
         return None
 
     def _check_rank(self, rank: SupportsIndex) -> int:
-        hint = "; a rank is the position in the topology, not the global rank"
+        hint = ". Pass the rank within the topology, not the global rank."
         kind = type(self).__name__
         return check_int(kind, "rank", rank, low=0, high=self.size - 1, hint=hint)
 
@@ -239,7 +239,7 @@ class Graph(Topology):
         pairs = _check_edges(edges, size)
         if weights is None and self_weights is not None:
             raise TopologyError(
-                f"Graph: self_weights= requires weights=, got only {self_weights!r}; pass both"
+                f"Graph: self_weights= requires weights=, got only {self_weights!r}. Pass both."
             )
         if weights is not None:
             weights = _check_weights("weights", weights, count=len(pairs))
@@ -313,18 +313,18 @@ class Graph(Topology):
             edges = list(network.edges(data=weight))  # (source, destination, weight or None)
         except (AttributeError, TypeError) as error:
             raise TopologyError(
-                f"Graph.from_networkx: expected a networkx graph, got {network!r}; for pairs of"
-                " ranks, use Graph(size, edges)"
+                f"Graph.from_networkx: expected a networkx graph, got {network!r}. To build a"
+                " graph from pairs of ranks, use Graph(size, edges)."
             ) from error
         size = len(nodes)
-        hint = "; relabel the nodes with networkx.convert_node_labels_to_integers"
+        hint = ". Relabel the nodes with networkx.convert_node_labels_to_integers."
         for node in nodes:
             check_int("Graph.from_networkx", "every node", node, low=0, high=size - 1, hint=hint)
         for source, destination, value in edges:
             if weight is not None and value is None:
                 raise TopologyError(
-                    f"Graph.from_networkx: every edge must have a {weight!r}, got none on"
-                    f" {source}->{destination}; set it, or omit weight="
+                    f"Graph.from_networkx: every edge must have a {weight!r} attribute, but"
+                    f" {source}->{destination} doesn't. Set it on that edge, or omit weight=."
                 )
         if not is_directed:
             for source, destination, value in edges.copy():
@@ -402,8 +402,8 @@ class Graph(Topology):
             if reverse_count != count:
                 raise TopologyError(
                     f"Graph.metropolis: every edge must have a reverse edge, got {count} of"
-                    f" {source}->{destination} and {reverse_count} of {destination}->{source};"
-                    " add the missing edges, or pass weights="
+                    f" {source}->{destination} and {reverse_count} of {destination}->{source}. Add"
+                    " the missing edges, or pass weights= to Graph instead."
                 )
         degrees = self._in_degrees()
         weights = []
@@ -499,7 +499,7 @@ def _default_self_weights(size: int, edges: Edges, weights: Weights) -> Weights:
     largest = max(totals)
     if largest > 1 + WEIGHT_TOLERANCE:
         raise TopologyError(
-            f"Graph: the incoming weights of a rank must sum to at most 1, got {largest} at"
-            f" rank {totals.index(largest)}; reduce them, or pass self_weights="
+            f"Graph: each rank's incoming weights must sum to at most 1, got {largest} at rank"
+            f" {totals.index(largest)}. Reduce them, or pass self_weights=."
         )
     return tuple(max(0.0, 1 - total) for total in totals)

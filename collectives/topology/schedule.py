@@ -45,7 +45,9 @@ class Schedule(Topology):
 
     def __post_init__(self) -> None:
         if not self.graphs:
-            raise TopologyError("Schedule: expected at least one graph; use Schedule.cycle(graphs)")
+            raise TopologyError(
+                "Schedule: expected at least one graph. Use Schedule.cycle(graphs)."
+            )
 
     @staticmethod
     def cycle(topologies: Sequence[Topology]) -> Schedule:
@@ -116,7 +118,9 @@ class Schedule(Topology):
 
     def to_graph(self) -> NoReturn:
         """Raise a ``TopologyError``, because a schedule has a different graph at each step."""
-        raise TopologyError(f"{self!r} has a different graph at each step; use schedule[step]")
+        raise TopologyError(
+            f"{self!r} has a different graph at each step. Use schedule[step] to pick one."
+        )
 
     def _graphs_to_plot(self) -> list[Graph]:
         return list(self.graphs)

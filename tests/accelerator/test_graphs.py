@@ -114,7 +114,7 @@ def test_one_graph_for_each_step_of_a_schedule(rank: int, world_size: int) -> No
     use_side_stream()
     x = torch.ones(1, dtype=torch.float64, device=exchange.device)
     exchange.gossip_([x], step=0)
-    assert_rejected(lambda: exchange.gossip_([x], step=0), "would not follow the Schedule")
+    assert_rejected(lambda: exchange.gossip_([x], step=0), "instead of following the Schedule")
 
     graphs = []
     for step in range(schedule.period):
@@ -228,7 +228,7 @@ def test_new_calls_are_rejected(rank: int) -> None:
     use_side_stream()
     x = torch.full((2,), float(rank), device=ring.device)
     for operation in (ring.shift, ring.all_gather, ring.all_reduce):
-        assert_rejected(partial(operation, x), "this call is new")
+        assert_rejected(partial(operation, x), "this call hasn't run before")
         expected = operation(x)
         graph, result = capture(partial(operation, x), warmup_steps=0)
         graph.replay()
@@ -240,7 +240,7 @@ def test_wait_for_an_earlier_start_is_rejected(rank: int) -> None:
     ring = Exchange(Ring, RawDDPAdapter(), verify=False)
     use_side_stream()
     x = torch.full((2,), float(rank), device=ring.device)
-    assert_rejected(ring.shift(x, async_op=True).wait, "started before it")
+    assert_rejected(ring.shift(x, async_op=True).wait, "started before the capture")
     assert ring.shift(x).tolist() == [1 - rank] * 2
 
 

@@ -57,7 +57,7 @@ def test_adapter_of_the_architecture_page(rank: int) -> None:
 
     model = torch.nn.Linear(1, 1)
     torch.nn.init.constant_(model.weight, rank)
-    with pytest.raises(ContextError, match="rank_local: MyAdapter does not accept") as rejection:
+    with pytest.raises(ContextError, match="rank_local: MyAdapter doesn't support") as rejection:
         rank_local(model, exchange, "weight", samples="own")
     hint: dict[str, Any] = {}
     exec(str(rejection.value).split("`")[1], hint)
@@ -139,7 +139,7 @@ class Hooks(Adapter):
 
 def test_an_adapter_must_derive_from_the_base_class() -> None:
     lookalike: Any = SimpleNamespace(context=RawDDPAdapter().context)
-    with pytest.raises(ArgumentError, match=r"must derive from collectives\.Adapter"):
+    with pytest.raises(ArgumentError, match=r"must subclass collectives\.Adapter"):
         Exchange(Ring, lookalike)
 
 

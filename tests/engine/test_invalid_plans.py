@@ -16,7 +16,7 @@ from collectives.testing import simulate
 MESSAGES = {
     "inputs": "1 sends and 2 receives, but got 2 inputs and 2 templates.*one input per send",
     "templates": "1 sends and 2 receives, but got 1 inputs and 1 templates.*default_like=",
-    "destination": "peer [13] does not exist.*use a rank of the Exchange",
+    "destination": "peer [13] does not exist.*Use one of the Exchange's ranks",
     "source": "peer -1 does not exist.*or None",
 }
 

@@ -270,7 +270,7 @@ def test_rank_that_only_sends_under_torch_func() -> None:
         return gradient.item()
 
     assert simulate(2, program, lambda e, x: e.neighbor_all_reduce(x)) == [1.5, 0.5]
-    with pytest.raises(ArgumentError, match=r"only sends .*rank 0 of 2.* torch\.autograd"):
+    with pytest.raises(ArgumentError, match=r"only sends .*rank 0 of 2.* exchange\.grad"):
         simulate(2, program, lambda e, x: total(x, e.neighbor_all_gather(x)))
 
 

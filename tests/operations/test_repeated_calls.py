@@ -871,7 +871,7 @@ def test_a_reentrant_checkpoint_on_one_rank_after_an_evaluation(name: str) -> No
         else:
             call(x.detach())
 
-    with pytest.raises(ExchangeMismatch, match="the checkpoints differ"):
+    with pytest.raises(ExchangeMismatch, match="the activation checkpoints differ"):
         simulate(2, program)
 
 

@@ -104,7 +104,7 @@ def test_every_rank_names_the_pair_that_disagrees(size: int) -> None:
         if ring.rank == receiver:
             cat_sizes[sender] = 7
         message = (
-            f"rank {sender} sends a part of size {counts[sender, receiver]}, but rank {receiver}"
+            f"rank {sender} sends a chunk of size {counts[sender, receiver]}, but rank {receiver}"
             " expects size 7 in all_to_all"
         )
         with pytest.raises(ExchangeMismatch, match=message):

@@ -70,7 +70,7 @@ def test_buffers_that_ddp_overwrites_warn(rank: int) -> None:
     )
     messages = warnings_of_fit(module, rank, strategy=DDPStrategy())
     assert len(messages) == (rank == 0)
-    assert all("in depth, index, mask, shaped, which" in text for text in messages)
+    assert all("overwrite depth, index, mask, shaped with" in text for text in messages)
     assert all("plain attribute" in text for text in messages)
 
 

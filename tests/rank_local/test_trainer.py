@@ -350,7 +350,7 @@ def test_repeated_rank_local_call_uses_the_new_exchange(rank: int) -> None:
     module = Module(EXPERTS)
     module.exchange.close()
     module.exchange = Exchange(Ring, LightningAdapter(module))
-    with pytest.raises(ExchangeClosed, match=r"repeat the calls .* the closed Exchange"):
+    with pytest.raises(ExchangeClosed, match=r"repeat any calls .* the closed one"):
         make_trainer().fit(copy.deepcopy(module), loader(rank))
     EXPERTS.mark(module, module.exchange)
     make_trainer().fit(module, loader(rank))
@@ -670,14 +670,14 @@ def test_initial_weights_of_replicas(rank: int, tmp_path: Path) -> None:
 
 
 @pytest.mark.ranks(2, timeout=100)
-@pytest.mark.filterwarnings("ignore:fit. the ranks have the same seed")
+@pytest.mark.filterwarnings("ignore:fit. DDP will overwrite")
 def test_gossip_without_rank_local_raises(rank: int) -> None:
     with pytest.raises(Exception, match=r"DDP averages .* call independent_replicas"):
         make_trainer().fit(Module(JOBS["gossip"], marked=False), loader(rank))
 
 
 @pytest.mark.ranks(2, timeout=100)
-@pytest.mark.filterwarnings("ignore:fit. the ranks have the same seed")
+@pytest.mark.filterwarnings("ignore:fit. DDP will overwrite")
 def test_rejections(rank: int) -> None:
     def fit(module: Any, **options: Any) -> None:
         make_trainer(**options).fit(module, loader(rank))

@@ -299,8 +299,8 @@ class _Unwaited:
             raise rank_error(
                 self.call.communicator,
                 str(self._started.label),
-                "the loss of another rank uses the result, but this rank has not waited for it",
-                "call wait() on all ranks before the loss is joined",
+                "another rank's loss uses the result, but this rank never waited for it",
+                "Call wait() on all ranks before calling join() on the loss.",
                 kind=ExchangeError,
             )
 

@@ -69,7 +69,7 @@ def check_not_vectorized(call: Call, values: Sequence[Tensor | None]) -> None:
             call.communicator,
             call.plan.operation,
             "vectorize=True and is_grads_batched=True are not supported",
-            "omit the option, or use torch.func.jacrev",
+            "Omit the option, or use torch.func.jacrev.",
         )
 
 

@@ -104,7 +104,7 @@ def test_boundaries_and_graphs_need_the_fake_backend(rank: int) -> None:
                     program(Exchange(topology, RawDDPAdapter(device="cpu")), mode=FakeTensorMode)
             passes_no_tensor = name == "neighbor_all_to_all" and rank > 0
             if name != "neighbor_all_reduce" and not passes_no_tensor:
-                with pytest.raises(ArgumentError, match="use torch's 'fake' backend"):
+                with pytest.raises(ArgumentError, match="use PyTorch's 'fake' backend"):
                     on_one_rank(program, rank, topology)
 
 
@@ -217,7 +217,7 @@ def test_flops_are_those_of_the_real_call_with_no_grad_tensors() -> None:
 def test_make_fx_does_not_trace_a_dry_run(tracing_mode: Any) -> None:
     with fake_world(0, 2):
         exchange = Exchange(Ring, RawDDPAdapter(device="cpu"))
-        with pytest.raises(ArgumentError, match=r"do not trace|a fake tensor has no data"):
+        with pytest.raises(ArgumentError, match=r"don't trace|a fake tensor has no data"):
             make_fx(lambda x: exchange.shift(x) + 1, tracing_mode=tracing_mode)(torch.ones(2))
 
 

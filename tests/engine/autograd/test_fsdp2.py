@@ -275,7 +275,7 @@ def test_a_rank_that_is_late_finds_the_mismatch(rank: int, monkeypatch: pytest.M
         loss.backward()
 
 
-BOTH_REMEDIES = r"shift.*only some ranks.*\(rank \d of \d\).*requires_grad_\(\).*detach\(\) on all"
+BOTH_REMEDIES = r"shift.*only some ranks.*\(rank \d of \d\).*requires_grad_\(\).*detach it on all"
 
 
 @pytest.mark.sample(1)
@@ -507,7 +507,7 @@ def test_malformed_record_of_the_check_fails_the_backward_pass(
     exchange = Exchange(Ring, RawDDPAdapter())
     loss = exchange.join(sharded_net()(data(rank), exchange.shift))
     dist.barrier()  # Otherwise a rank could learn of the error in its forward pass.
-    with pytest.raises(MalformedRecord, match="FSDP2 check in the store is malformed"):
+    with pytest.raises(MalformedRecord, match="FSDP2 check record in the store is malformed"):
         loss.backward()
 
 

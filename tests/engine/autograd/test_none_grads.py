@@ -167,7 +167,7 @@ def test_accelerator() -> None:
 @pytest.mark.parametrize("size", [2, 3])
 def test_gan_freed_graph_error_suggests_both_fixes(size: int) -> None:
     def program(adapter: Adapter) -> None:
-        with pytest.raises(ExchangeError, match=r"exchange.join\(generator.*retain_graph=True"):
+        with pytest.raises(ExchangeError, match=r"exchange.join\(generator.*\n.*retain_graph=True"):
             train_gan(example(0, 1).view(1, 1, -1), Exchange(Ring, adapter))
 
     simulate(size, program)

@@ -39,7 +39,7 @@ def test_rank_local_is_rejected_under_a_multi_process_accelerator(rank: int) -> 
     rank_local_model(RawDDPAdapter(alone=True))
     with pytest.raises(ContextError, match="rank_local: this job has an Accelerator"):
         rank_local_model(RawDDPAdapter())
-    with pytest.raises(ContextError, match="rank_local: HFTrainerAdapter does not accept"):
+    with pytest.raises(ContextError, match="rank_local: HFTrainerAdapter doesn't support"):
         rank_local_model(HFTrainerAdapter(accelerator))
 
 
