@@ -73,7 +73,7 @@ def explain_default_address() -> tuple[str | None, str]:
         return address, f"GLOO_SOCKET_IFNAME selects {names[0]}"
     if address:
         return address, "the hostname resolves to it"
-    return "127.0.0.1", "the hostname does not resolve to an address of this host"
+    return "127.0.0.1", "the hostname does not resolve to any of this node's addresses"
 
 
 def start_listening(
@@ -167,7 +167,7 @@ def try_connecting(host: str, port: int, timeout: float) -> str:
     except OSError as error:
         return error.strerror or str(error)
     except (OverflowError, UnicodeError):  # The endpoint may be untrusted input from the store.
-        return "not an address and a port"
+        return "not a valid address and port"
     return ""
 
 
@@ -180,9 +180,9 @@ def wait_for_store(host: str, port: int, timeout: float) -> Finding | None:
             return None
         if time.monotonic() > deadline:
             return Finding(
-                f"the store of rank 0 cannot be reached at {host}, port {port} ({failure})",
+                f"rank 0's store cannot be reached at {host}, port {port} ({failure})",
                 "check that rank 0 is running at MASTER_ADDR, and allow TCP connections to port"
-                f" {port} in the firewall of its host",
+                f" {port} in that node's firewall",
             )
         time.sleep(0.1)
 
@@ -202,18 +202,19 @@ def explain(network: Network, attempts: Mapping[int, ConnectionAttempt]) -> Iter
     working = _working_interface(network, attempts)
     use_interface = f"set GLOO_SOCKET_IFNAME={working}"
     open_ports = (
-        f"allow TCP connections between the hosts on ports {network.ports}. To open fewer, run"
-        ' `sysctl -w net.ipv4.ip_local_port_range="40000 41000"` on every host, and allow those'
+        f"allow TCP connections between the nodes on ports {network.ports}. To open fewer ports,"
+        ' run `sysctl -w net.ipv4.ip_local_port_range="40000 41000"` on every node and allow only'
+        " that range"
     )
 
     if is_loopback(address):
-        message = f"other hosts cannot reach {address}, which gloo uses because {network.origin}"
+        message = f"other nodes cannot reach {address}, which gloo uses because {network.origin}"
         if working is not None:
             yield Finding(message, use_interface)
             return
         yield Finding(message, _guess_interface(network))
         if network.alternatives:
-            message = "no other address of the host accepts connections from all peers either"
+            message = "none of the node's other addresses accepts connections from all peers either"
             yield Finding(f"{message}, which points to a firewall", open_ports)
     elif working is not None:
         message = (
@@ -223,9 +224,9 @@ def explain(network: Network, attempts: Mapping[int, ConnectionAttempt]) -> Iter
         yield Finding(message, use_interface)
     else:
         message = (
-            "all ranks reach the store, but some cannot connect to gloo on"
+            "all ranks can reach the store, but some cannot connect to gloo on"
             f" {network.used.interface} ({reasons}). gloo listens on a random port, which a"
-            " firewall probably blocks"
+            " firewall is probably blocking"
         )
         yield Finding(message, open_ports)
 
@@ -242,7 +243,7 @@ def check_families(networks: Mapping[int, Network]) -> Iterator[Finding]:
     if len(examples) > 1:
         yield Finding(
             f"gloo cannot mix IPv4 and IPv6, but it uses {' and '.join(examples.values())}",
-            "set GLOO_SOCKET_IFNAME to an interface that has the same kind of address on all hosts",
+            "set GLOO_SOCKET_IFNAME to an interface that has the same kind of address on all nodes",
         )
 
 
@@ -257,7 +258,7 @@ def _working_interface(network: Network, attempts: Mapping[int, ConnectionAttemp
 
 def _guess_interface(network: Network) -> str:
     if not network.alternatives:
-        return "set GLOO_SOCKET_IFNAME to the interface that connects the hosts"
+        return "set GLOO_SOCKET_IFNAME to the interface that connects the nodes"
     return f"set GLOO_SOCKET_IFNAME={network.alternatives[0].interface}"
 
 

@@ -112,13 +112,13 @@ def check_gradients(
         error = float(layer.weight.grad.cpu().dist(expected) / expected.norm())
         if not error <= _TOLERANCE:  # Also catches NaN.
             raise ValueError(
-                f"in step {step}, the gradient on rank {ring.rank} differs from one process by a"
-                f" relative {error:.0e}. Do not train with this setup, and please open an issue"
-                " with this report"
+                f"in step {step}, the gradient on rank {ring.rank} differs from single-process"
+                f" training (relative error {error:.0e}). Don't train with this setup. Please open"
+                " an issue and include this report"
             )
         errors.append(error)
         optimizer.step()
-    return f"gradients match one process (relative error {max(errors):.0e})"
+    return f"gradients match a single process (relative error {max(errors):.0e})"
 
 
 def compare_speed(ring: Exchange) -> str:
@@ -132,7 +132,7 @@ def compare_speed(ring: Exchange) -> str:
 
     ours = _time(partial(ring.all_gather, x))
     theirs = _time(gather_with_torch)
-    return f"all_gather of 4 bytes: {ours * 1e6:.0f} us, torch's own: {theirs * 1e6:.0f} us"
+    return f"all_gather of 4 bytes: {ours * 1e6:.0f} us, torch.distributed: {theirs * 1e6:.0f} us"
 
 
 def time_shift(ring: Exchange, count: int) -> float:

@@ -101,15 +101,17 @@ class Straggler(NamedTuple):
             text = f"rank {rank} {status.exit_reason}"
             return cls("exited", rank, text)
         if status.signal:
-            text = f"rank {rank} has received {status.signal}, and its handler may be blocked"
+            text = f"rank {rank} received {status.signal}, and its signal handler may be blocked"
             return cls("signaled", rank, text)
         if status.peer is not None and not status.in_stream:
-            text = f"rank {rank} is waiting too, for rank {status.peer} in {status.exchange}"
+            text = f"rank {rank} is itself waiting for rank {status.peer} in {status.exchange}"
             return cls("waiting", rank, text)
         if not status.exchange:
             text = f"rank {rank} has not published its status"
             return cls("unknown", rank, text)
-        text = f"rank {rank} is not in an exchange of this group; its last was {status.exchange}"
+        text = (
+            f"rank {rank} is not in an exchange on this group. Its last one was {status.exchange}"
+        )
         return cls("elsewhere", rank, text)
 
 
@@ -324,7 +326,7 @@ class StatusProbe:
         """Return the straggler behind a wait, or ``None`` if the first reply may still arrive."""
         peer = wait.peer
         if peer is None:
-            return Straggler("unknown", self._rank, "the ranks are connecting")
+            return Straggler("unknown", self._rank, "the ranks are still connecting")
         probed_at = self._probed_at(peer, wait)
         unresponsive_for = 0.0 if probed_at is None else now - probed_at
         # Allow more time during a long wait, so that a peer that briefly holds the GIL isn't
@@ -353,9 +355,9 @@ class StatusProbe:
         # If the peer reported this link as broken in the store, it must still be running.
         this_link = [(self._rank, peer), (peer, self._rank)]
         if self._watchdog.peer_status(wait).broken_link in this_link:
-            text += ", although both are running, so the network between them is broken or full"
+            text += ", although both are running, so the network between them is down or congested"
         else:
-            text += f", which has not answered for {seconds:.0f} s"
+            text += f", which has not responded for {seconds:.0f} s"
             if self._watchdog.health.is_unresponsive:
                 text += ", and neither has the store"
         # If a peer on this node had died, its sockets would have closed.
@@ -392,8 +394,8 @@ class StatusProbe:
 
     def _log_wait(self, wait: Wait, straggler: Straggler, waited: float) -> None:
         _log.warning(
-            "%s.\nRank %d has waited %.0f s of %g s in %s. If a rank is only slow, ignore this"
-            " warning. Otherwise: %s",
+            "%s.\nRank %d has waited %.0f s of %g s in %s. If a rank is just slow, you can ignore"
+            " this warning. Otherwise: %s",
             straggler.text,
             self._rank,
             waited,
@@ -422,7 +424,7 @@ class StatusProbe:
         if reason:
             status = self._progress.status(wait)._replace(peer=error.peer)
             return Cause("PeerLost", self._rank, status.describe_exited_peer(self._rank, reason))
-        text = f"rank {error.peer} exited or closed its connection; check its logs"
+        text = f"rank {error.peer} exited or closed its connection. Check its logs."
         return Cause("PeerLost", self._rank, text, is_rank_lost=True)
 
     def _explain_timeout(self, wait: Wait) -> Cause:
@@ -430,7 +432,7 @@ class StatusProbe:
         straggler = self._wait_for_straggler(wait)
         hint = _hint(wait, straggler)
         text = (
-            f"rank {self._rank} got no response from rank {wait.peer} within {wait.timeout:g} s;"
+            f"rank {self._rank} got no response from rank {wait.peer} within {wait.timeout:g} s:"
             f" {straggler.text}.\n{hint} {LONGER_TIMEOUT}"
         )
         return Cause(
@@ -548,7 +550,7 @@ class StatusProbe:
             return dict(self._exit_messages)
 
     def _parse_exit_message(self, peer: int, data: bytes) -> ExitMessage:
-        what = f"the notice from rank {peer} to rank {self._rank}"
+        what = f"the exit message from rank {peer} to rank {self._rank}"
         try:
             return parse(ExitMessage, data, what)
         except MalformedRecord as error:
@@ -566,7 +568,7 @@ def _encode_cause(cause: Cause) -> bytes:
 
 def _parse_reply(peer: int, data: bytes) -> Straggler:
     try:
-        return parse(Straggler, data, f"the answer of rank {peer}")
+        return parse(Straggler, data, f"the status reply from rank {peer}")
     except MalformedRecord as error:
         text = str(error).removesuffix(".")
         return Straggler("unknown", peer, text)
@@ -585,16 +587,21 @@ def _hint(wait: Wait, straggler: Straggler) -> str:
     """Suggest what to check if the straggler isn't just slow, for a warning or timeout error."""
     if straggler.state == "unreachable":
         return (
-            f"Check whether the host of rank {straggler.rank} is up, and whether the host of rank"
-            f" {straggler.prober} can reach it. A rank is also silent while it is suspended, holds"
-            " the GIL, or sends a large tensor over a slow link."
+            f"Check that rank {straggler.rank}'s node is up and reachable from rank"
+            f" {straggler.prober}'s node. A rank can also be unresponsive because it's suspended,"
+            " holding the GIL, or sending a large tensor over a slow link."
         )
     if straggler.state == "held up":
-        return f"Those are the ranks of the other group. See the error of rank {straggler.rank}."
+        return (
+            f"Those rank numbers refer to the other group. See the error on rank {straggler.rank}."
+        )
     if straggler.state == "signaled":
-        return "If that handler calls a collective, let it only set a flag that the loop reads."
+        return (
+            "If the handler calls a collective, set a flag there instead, and check it in the"
+            " training loop."
+        )
     if wait.payload:
-        return "Check the logs of that rank."
+        return "Check that rank's logs."
     label = wait.label
     hint = hint_for_missing_rank(label.description, label.position)
     if label.description.is_backward:

@@ -476,7 +476,7 @@ def _describe_cycle(cycle: list[PublishedStatus]) -> str:
     else:
         text = f"{diagnosis.problem}.\n{diagnosis.hint}\n    {waiting}:"
     for rank, status in cycle[:_MAX_LISTED]:
-        text += f"\n    rank {rank} waits for rank {status.peer} in {status.exchange}"
+        text += f"\n    rank {rank} is waiting for rank {status.peer} in {status.exchange}"
     return text
 
 

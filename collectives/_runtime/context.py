@@ -48,7 +48,7 @@ class Context:
         """Raise an error, since these values would be wrong in another process."""
         raise ContextError(
             f"cannot pickle a Context {at_rank(self)}. Pickle the adapter instead, and call"
-            " adapter.context() after loading it"
+            " adapter.context() after loading it."
         )
 
 

@@ -56,8 +56,11 @@ def pick_device(local_rank: int | None, requested: torch.device | None = None) -
         return torch.device(kind, 0)
     if local_rank is None or local_rank >= count:
         raise ContextError(
-            f"cannot select a device: expected a local rank below {count}, the number of visible"
-            f" {kind} devices, got {local_rank}. Set LOCAL_RANK, start fewer processes per node, or"
-            " pass a device with an index to the adapter"
+            f"cannot select a device: expected a local rank below {count} (the number of visible"
+            f" {kind} devices), got {local_rank}.\n"
+            "To fix this, do one of the following:\n"
+            "- Set LOCAL_RANK.\n"
+            "- Start fewer processes per node.\n"
+            "- Pass a device with an index to the adapter."
         )
     return torch.device(kind, local_rank)

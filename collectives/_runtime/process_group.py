@@ -68,7 +68,7 @@ class GroupChoice:
         if group is not None and not callable(group) and not _is_group(group):
             raise ArgumentError(
                 "adapter: group=: expected a ProcessGroup, or a function that returns one, got"
-                f" {type(group).__name__}. Create one with torch.distributed.new_group()"
+                f" {type(group).__name__}. Create one with torch.distributed.new_group()."
             )
         self.group = group
         self.mesh_axis = mesh_axis
@@ -109,16 +109,16 @@ class GroupChoice:
         group = self.group() if callable(self.group) else self.group
         if not _is_group(group):
             raise ContextError(
-                f"group=: expected the function to return a ProcessGroup, got {group!r}. Create"
-                " the group before the first exchange, for example in setup()"
+                f"group=: expected the function to return a ProcessGroup, got {group!r}. Create the"
+                " group before the first exchange, for example in setup()."
             )
         return group
 
 
 def _raise_group_not_pickled() -> None:
     raise ContextError(
-        "group=: the adapter was pickled, but its process group cannot be. Pass a function that"
-        " returns the group instead, such as a method of the module"
+        "group=: the adapter was pickled, but process groups cannot be pickled. Instead of the"
+        " group, pass a function that returns it, such as a method on your module."
     )
 
 
@@ -134,7 +134,7 @@ def group_of_device_mesh(mesh: DeviceMesh) -> ProcessGroup:
             _global_rank(),
             "from_device_mesh",
             "this process is not in the mesh",
-            f"create the Exchange only on ranks {ranks}",
+            f"Create the Exchange only on ranks {ranks}.",
             kind=ContextError,
         )
     for group in (*mesh.get_all_groups(), default_group()):
@@ -143,9 +143,9 @@ def group_of_device_mesh(mesh: DeviceMesh) -> ProcessGroup:
     raise rank_error(
         _global_rank(),
         "from_device_mesh",
-        f"no process group of the mesh has the ranks {ranks} in this order",
-        "pass a one-dimensional slice of a mesh from init_device_mesh(), or pass that whole mesh"
-        " and select a dimension with axis= in each operation",
+        f"none of the mesh's process groups has ranks {ranks} in this order",
+        "Pass a one-dimensional slice of a mesh from init_device_mesh(), or pass the entire mesh"
+        " and select a dimension with axis= in each operation.",
         kind=ContextError,
     )
 
@@ -286,7 +286,7 @@ def check_context(context: Context, hint: str) -> None:
                 context,
                 "alone=True",
                 f"expected a single-process {context.source}, got {context.size} processes",
-                "remove alone=True, or use RawDDPAdapter(alone=True) for rank-local work",
+                "Remove alone=True, or use RawDDPAdapter(alone=True) for rank-local work.",
                 kind=ContextError,
             )
     elif group is None:
@@ -305,9 +305,10 @@ def check_not_in_dataloader_worker() -> None:
     worker = torch.utils.data.get_worker_info()
     if worker is not None:
         raise ContextError(
-            f"cannot exchange in a DataLoader worker (worker {worker.id} of {worker.num_workers})."
-            " Exchange in the training process, or use num_workers=0. To shard a stream, read the"
-            " rank and the size in the training process, and pass them to the dataset"
+            f"cannot run an exchange in a DataLoader worker (worker {worker.id} of"
+            f" {worker.num_workers}). Move the exchange to the training process, or use"
+            " num_workers=0. To shard a stream, read the rank and world size in the training"
+            " process and pass them to the dataset."
         )
 
 
@@ -316,7 +317,7 @@ def _check_single_process(reported: Context, hint: str) -> None:
     if reported.size > 1:
         raise ContextError(
             f"no process group: the {reported.source} runs {reported.size} processes, but"
-            f" torch.distributed is not initialized {at_rank(reported)}. {hint}"
+            f" torch.distributed is not initialized {at_rank(reported)}. {hint}."
         )
     if _Process.has_had_group:  # The distributed job is over, and we're continuing on our own.
         return
@@ -329,8 +330,8 @@ def _check_single_process(reported: Context, hint: str) -> None:
     if reason:
         raise ContextError(
             f"no process group: {reason}, but the {reported.source} runs each process as an"
-            f" independent job {at_rank(where)}. {hint}. If independent jobs are intended, use a"
-            " separate Exchange for them, and pass alone=True to its adapter"
+            f" independent job {at_rank(where)}. {hint}. If you do want independent jobs, use a"
+            " separate Exchange for them and pass alone=True to its adapter."
         )
 
 
@@ -341,9 +342,9 @@ def _check_matches_group(group: ProcessGroup, reported: Context, hint: str) -> N
     if reported.rank != rank or reported.size != size:
         raise ContextError(
             f"the {reported.source} and torch.distributed disagree: the {reported.source} reports"
-            f" rank {reported.rank} of {reported.size}, but torch.distributed reports rank"
-            f" {rank} of {size}. {hint}. Alternatively, pass"
-            " group=torch.distributed.group.WORLD or alone=True to the adapter"
+            f" rank {reported.rank} of {reported.size}, but torch.distributed reports rank {rank}"
+            f" of {size}. {hint}. Alternatively, pass group=torch.distributed.group.WORLD or"
+            " alone=True to the adapter."
         )
 
 
@@ -354,7 +355,7 @@ def _check_member(group: ProcessGroup, reported: Context) -> None:
             reported,
             "group=",
             "this process is not a member of the given group",
-            "use the Exchange only on the ranks of the group",
+            "Use the Exchange only on ranks that belong to the group.",
             kind=ContextError,
         )
     try:
@@ -364,7 +365,7 @@ def _check_member(group: ProcessGroup, reported: Context) -> None:
             reported,
             "group=",
             "the given group has been destroyed",
-            "create a new group and adapter",
+            "Create a new group and a new adapter.",
             kind=ContextError,
         ) from None
 
@@ -398,7 +399,7 @@ def _mesh_group(strategy: object, axis: str | None) -> ProcessGroup | None:
             return None
         raise ContextError(
             f"mesh_axis={axis!r}: expected a strategy with a device mesh, got {kind}. Remove"
-            " mesh_axis=, or use a strategy that has one, such as ModelParallelStrategy"
+            " mesh_axis=, or use a strategy that has a mesh, such as ModelParallelStrategy."
         )
     names = list(mesh.mesh_dim_names or ())
     if axis in names:
@@ -415,8 +416,8 @@ def _mesh_group(strategy: object, axis: str | None) -> ProcessGroup | None:
     if not has_tensor_parallelism and split_dimensions <= 1:
         return None
     raise ContextError(
-        f"mesh_axis is required, because ranks of {kind}'s device mesh {sizes} may hold copies of"
-        f" the same batch {at_rank(_global_rank())}: expected one of {names}. Pass"
-        " mesh_axis='data_parallel' to the adapter to exchange between different batches, or"
-        " group=lambda: torch.distributed.group.WORLD to exchange over all ranks"
+        f"mesh_axis is required because some ranks in {kind}'s device mesh {sizes} may have the"
+        f" same batch {at_rank(_global_rank())}: expected one of {names}. Pass"
+        " mesh_axis='data_parallel' to the adapter to exchange between ranks with different"
+        " batches, or group=lambda: torch.distributed.group.WORLD to exchange across all ranks."
     )

@@ -54,7 +54,9 @@ def _read_on_off(name: str, *, default: str) -> bool:
 
 def _invalid_setting(name: str, expected: str) -> ArgumentError:
     value = os.environ.get(name)
-    return ArgumentError(f"{name}: expected {expected}, got {value!r}; correct or unset it")
+    return ArgumentError(
+        f"{name}: expected {expected}, got {value!r}. Fix the variable or unset it."
+    )
 
 
 def check_timeout(timeout: object) -> float:

@@ -239,7 +239,7 @@ def test_peer_stops_before_nccl_has_connected(
 
     start = time.monotonic()
     if fate == "dies":
-        with pytest.raises(PeerLost, match="rank 1 exited before NCCL had connected"):
+        with pytest.raises(PeerLost, match="rank 1 exited before NCCL finished connecting"):
             train(timeout=60)
     else:
         with pytest.raises((ExchangeTimeout, PeerLost), match=r"did not connect|no response"):

@@ -83,5 +83,5 @@ def test_subgroups_use_global_ranks(rank: int) -> None:
         compat.neighbour_exchange_bidir(peer, (rank + 1) % 4, *sides, group=group)
     with pytest.raises(ArgumentError, match=rf"global rank of a group member \({rank % 2}, "):
         compat.neighbour_exchange(peer, (rank + 1) % 4, torch.tensor(rank), group=group)
-    with pytest.raises(ContextError, match="only on the ranks of the group"):
+    with pytest.raises(ContextError, match="only on ranks that belong to the group"):
         compat.neighbour_exchange(peer, peer, torch.tensor(rank), group=groups[1 - rank % 2])

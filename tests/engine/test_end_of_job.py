@@ -79,7 +79,7 @@ def test_error_of_an_earlier_notebook_cell_is_not_fatal(start: Start) -> None:
                 raise ValueError
         """
     outputs = [p.finish() for p in start_two_ranks(start, PRELUDE + textwrap.dedent(code))]
-    assert "leaves its block anyway" in outputs[0]
+    assert "Exiting the `with` block anyway" in outputs[0]
 
 
 def torchrun(code: str, folder: Path) -> subprocess.CompletedProcess[str]:

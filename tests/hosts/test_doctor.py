@@ -85,13 +85,13 @@ def test_firewall_on_one_of_two_networks() -> None:
         for node in range(cluster.size):
             cluster.firewall(node, str(MASTER_PORT), interface="eth0")
         report = diagnose(cluster)
-        assert "cannot reach the address of eth0 (no answer)" in report
+        assert "cannot reach the address of eth0 (no response)" in report
         assert "no problems" in diagnose(cluster, suggested_variable(report))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("verdict", "reason"), [("drop", "no answer"), ("reject", "Connection refused")]
+    ("verdict", "reason"), [("drop", "no response"), ("reject", "Connection refused")]
 )
 def test_firewall_that_admits_only_the_store(verdict: str, reason: str) -> None:
     with Cluster(2) as cluster:
@@ -126,8 +126,8 @@ def test_firewall_that_blocks_the_store() -> None:
         cluster.firewall(0, "22")
         job = run(cluster, seconds=2)
         assert job.exit_codes() == [1, 0]
-        assert "allow TCP connections to MASTER_PORT" in " ".join(job.output(0).split())
-        assert f"port {MASTER_PORT} (no answer)" in " ".join(job.output(1).split())
+        assert "open MASTER_PORT for TCP connections" in " ".join(job.output(0).split())
+        assert f"port {MASTER_PORT} (no response)" in " ".join(job.output(1).split())
 
 
 @pytest.mark.slow
@@ -163,4 +163,4 @@ def test_nccl_job_shows_the_address_that_replaces_a_stale_variable() -> None:
 def test_nccl_job_behind_a_firewall() -> None:
     with Cluster(2) as cluster:
         replace_firewalls(cluster, str(MASTER_PORT))
-        assert "which a firewall probably blocks" in diagnose(cluster)
+        assert "which a firewall is probably blocking" in diagnose(cluster)

@@ -180,7 +180,7 @@ def test_broken_link_is_distinguished_from_a_lost_node() -> None:
     for rank in range(2):
         job.block(rank, 1 - rank)
     job.run(5)
-    assert "the network between them is broken" in job.straggler(0).text
+    assert "the network between them is down or congested" in job.straggler(0).text
     assert job.causes == {}  # Both have sent their envelopes, so this is no cycle.
 
 
@@ -243,7 +243,7 @@ def test_blocked_signal_handler_is_named_before_the_usual_warning(
     with caplog.at_level(logging.WARNING, "collectives"):
         job.run(2)
     assert len(caplog.messages) == 2
-    assert all("rank 2 has received SIGTERM" in message for message in caplog.messages)
+    assert all("rank 2 received SIGTERM" in message for message in caplog.messages)
 
 
 def test_handler_that_has_returned_does_not_shift_the_blame() -> None:

@@ -147,8 +147,8 @@ def test_variables_count_if_the_slurm_task_is_invisible() -> None:
         ({"RANK": "2", "WORLD_SIZE": "2"}, "sets RANK=2, WORLD_SIZE=2, but"),
         ({"RANK": "-1", "WORLD_SIZE": "2"}, "sets RANK=-1, WORLD_SIZE=2, but"),
         ({"SLURM_PROCID": "4", "SLURM_NTASKS": "4"}, "sets SLURM_PROCID=4, but"),
-        (POD, "PET_NNODES=4 is for torchrun, which did not start this process"),
-        ({**IN_POD, "PET_NPROC_PER_NODE": "2"}, "PET_NPROC_PER_NODE=2 is for torchrun"),
+        (POD, "PET_NNODES=4 is set, but torchrun did not start this process"),
+        ({**IN_POD, "PET_NPROC_PER_NODE": "2"}, "PET_NPROC_PER_NODE=2 is set, but torchrun"),
         # These are complete, or consistent with a single process.
         ({}, ""),
         ({"RANK": "0"}, ""),
@@ -189,7 +189,7 @@ def test_rendezvous_address_defaults_to_first_node_and_job_port() -> None:
 @pytest.mark.parametrize(
     ("environ", "text"),
     [
-        (TORCHRUN, "Set both to an address of rank 0"),
+        (TORCHRUN, "Set MASTER_ADDR and MASTER_PORT to an address and port on rank 0's node"),
         ({**SRUN, "MASTER_PORT": "65536"}, "MASTER_PORT: expected a number .*, got '65536'"),
         ({**SRUN, "MASTER_PORT": "http"}, "MASTER_PORT: expected a number .*, got 'http'"),
     ],

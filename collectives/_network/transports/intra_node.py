@@ -213,7 +213,7 @@ class _PeerSocket:
         size = length - 1
         if kind in (_ENVELOPE, _ASYNC_ENVELOPE) and size <= _MAX_FRAME_BYTES:
             if len(self.envelopes) >= _MAX_UNREAD_ENVELOPES:
-                raise self._malformed(kind, "the earlier envelopes have not been answered")
+                raise self._malformed(kind, "too many earlier envelopes are still unread")
             envelope = b"".join([*self._fragments, content])
             self.envelopes.append((envelope, kind == _ASYNC_ENVELOPE))
             self._fragments.clear()
@@ -223,7 +223,7 @@ class _PeerSocket:
             self._fragments.append(bytes(content))
         elif kind == _PAYLOAD and size == _LOCATION.size:
             if len(self._offers) >= _MAX_UNREAD_OFFERS:
-                raise self._malformed(kind, "too many payloads are on offer")
+                raise self._malformed(kind, "too many offered payloads are still unread")
             location = _LOCATION.unpack(content)
             self._offers.append(location)
             self._deliver()
@@ -233,7 +233,7 @@ class _PeerSocket:
             send = self._unacknowledged.popleft()
             send.done = True
         else:
-            raise self._malformed(kind, f"no frame of this kind has {size} bytes")
+            raise self._malformed(kind, f"a frame of this kind cannot have {size} bytes")
         return True
 
     def write(self, frame: Frame, work: _SocketWork | None = None) -> None:
@@ -577,7 +577,7 @@ class _Connector:
             sock.connect(_socket_name(endpoint.token))
             pid = _pid_of_same_user(sock)
             if pid != endpoint.pid:
-                raise PermissionError(f"the socket of rank {rank} belongs to another process")
+                raise PermissionError(f"rank {rank}'s socket belongs to another process")
             self._add(rank, pid, sock)
         return True
 
@@ -631,7 +631,7 @@ class _Connector:
         """
         greeting = sock.recv(_GREETING.size + 1)
         if len(greeting) != _GREETING.size:
-            raise PermissionError(f"process {pid} has sent no greeting")
+            raise PermissionError(f"process {pid} did not send a greeting")
         rank, address, token = _GREETING.unpack(greeting)
         claim = _ProcessClaim(token.decode(errors="replace"), pid)
         if rank not in candidates or claim != self._endpoints[rank]:

@@ -15,7 +15,7 @@ from hashlib import sha256
 from pathlib import Path
 from typing import NamedTuple
 
-TIMED_OUT = "no answer"
+TIMED_OUT = "no response"
 
 _IFF_RUNNING = 0x40
 # Offset and length of the address field in sockaddr_in and sockaddr_in6.
@@ -212,10 +212,10 @@ def _check_remote(endpoint: SocketAddress, local_addresses: Collection[str]) -> 
     if "%" in endpoint.address:  # A scope ID refers to an interface on the other node.
         return "not a global address"
     if not 0 < endpoint.port < 2**16:
-        return "not a port"
+        return "not a valid port"
     # We'd just be connecting to ourselves. For example, docker0 is 172.17.0.1 on every node.
     if address.is_loopback or endpoint.address in local_addresses:
-        return "both hosts have this address"
+        return "both nodes have this address"
     return ""
 
 

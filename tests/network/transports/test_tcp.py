@@ -307,7 +307,9 @@ def test_longest_timeout_is_accepted(store: Store) -> None:
 def test_multiple_nodes_get_a_clear_error(rank: int, monkeypatch: pytest.MonkeyPatch) -> None:
     use_transport("sockets", monkeypatch)
     monkeypatch.setattr(tcp, "_HOSTNAME", "desk" if rank == 1 else "laptop")
-    message = "host is 'desk' there and 'laptop' here.*run all ranks on one host"
+    message = (
+        "host mismatch: .* has 'desk', but rank . has 'laptop'.*run all ranks on a single node"
+    )
     with pytest.raises(ContextError, match=message):
         Exchange(Ring, RawDDPAdapter()).shift(torch.ones(1))
     dist.barrier()  # The user's group still works.
@@ -319,7 +321,7 @@ def test_connection_failure_does_not_blame_gloo(rank: int, monkeypatch: pytest.M
     if rank == 1:  # This address is reserved for documentation.
         monkeypatch.setattr(tcp, "loopback_address", lambda: "192.0.2.1")
     expected = ContextError if rank == 1 else PeerLost
-    with pytest.raises(expected, match=r"over the loopback interface.*must run on one host"):
+    with pytest.raises(expected, match=r"over the loopback interface.*must run on a single node"):
         Exchange(Ring, RawDDPAdapter()).shift(torch.ones(1))
     dist.barrier()
 
