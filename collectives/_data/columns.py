@@ -40,13 +40,13 @@ if TYPE_CHECKING:
 
 NAME = "gather_samples"
 _SAME_SPEC_HINT = (
-    "return the same containers, keys and dtypes every time. For shapes that vary, pass"
-    " padding_value= for this field, or return a list with a dict for each sample, as in"
-    " [{'mask': mask} for mask in masks]"
+    "Return the same containers, keys and dtypes every time. If a field's shape varies, pass"
+    " padding_value= for that field, or return a list with one dict per sample, e.g."
+    " [{'mask': mask} for mask in masks]."
 )
 _SAMPLES_OR_FIELDS_HINT = (
-    "for samples, return a list of dicts, as in [{'mask': mask} for mask in masks] or"
-    " list(targets). For fields, return a dict, or a tuple of tensors, as in tuple(batch)"
+    "If they're samples, return a list of dicts, e.g. [{'mask': mask} for mask in masks] or"
+    " list(targets). If they're fields, return a dict or a tuple of tensors, e.g. tuple(batch)."
 )
 # Dtype names for the NumPy array kinds that can contain strings. We omit the string width, since it
 # varies.
@@ -116,7 +116,7 @@ class Columns:
             self._batches[path].append(rows)
         if len(set(lengths.values())) > 1:
             problem = f"the fields of {name} have different numbers of rows: {lengths}"
-            raise SampleError(problem, "return one row per sample in each")
+            raise SampleError(problem, "Return one row per sample in every field.")
         if specs != self.specs:
             self.specs = merge_specs(specs, self.specs, name, "in earlier outputs")
         self.template = output
@@ -183,7 +183,9 @@ class Columns:
         if value is None or isinstance(value, (int, float)):
             return value
         problem = f"expected a number as padding_value, got {value!r:.80}"
-        raise SampleError(problem, "for several fields, pass a dict with a number for each key")
+        raise SampleError(
+            problem, "To pad multiple fields, pass a dict that maps each key to a number."
+        )
 
 
 def merge_specs(
@@ -211,8 +213,10 @@ def merge_specs(
             raise SampleError(problem, _SAME_SPEC_HINT)
         if spec.row_shape != other.row_shape and not _padding_fits_dtype(spec):
             raise SampleError(
-                f"{name}{path} is {spec.dtype}, which cannot hold padding_value={spec.padding}",
-                "give each field its own, as in padding_value={'tokens': -100, 'mask': 0}",
+                f"{name}{path} is {spec.dtype}, which cannot represent"
+                f" padding_value={spec.padding}",
+                "Give each field its own padding value, e.g."
+                " padding_value={'tokens': -100, 'mask': 0}.",
             )
         merged[path] = spec._replace(row_shape=tuple(map(max, spec.row_shape, other.row_shape)))
     return merged
@@ -289,17 +293,19 @@ def _checked_tensors(leaf: Any, name: str, exchange: Exchange) -> list[Tensor]:
         encode_structure(leaf)
     except CustomContainerError as error:
         raise SampleError(
-            f"{name} has {error}",
-            "return tensors, strings, paths, numbers, and arrays of numbers or strings. Convert an"
-            " array of dates or bytes with astype(str). Inside a list, use only plain dicts, lists"
-            " and tuples: convert a dataclass with vars(), and an array of strings with tolist()."
-            " For other objects, use torch.distributed.all_gather_object, which keeps the"
-            " sampler's padding",
+            f"{name} contains {error}",
+            "Outputs can contain tensors, strings, paths, numbers, and arrays of numbers or"
+            " strings.\n"
+            "- Convert an array of dates or bytes with astype(str).\n"
+            "- Inside a list, use only plain dicts, lists and tuples. Convert a dataclass with"
+            " vars(), and an array of strings with tolist().\n"
+            "- For other objects, use torch.distributed.all_gather_object, but note that it"
+            " doesn't remove the sampler's padding.",
         ) from None
     tensors = flatten(leaf, exchange, NAME).tensors
     if any(is_instance(x, "ShardedTensor") for x in tensors):
-        hint = "call collectives.parallel.full_tensor on the output before you append it"
-        raise SampleError(f"{name} has a ShardedTensor", hint)
+        hint = "Call collectives.parallel.full_tensor on the output before appending it."
+        raise SampleError(f"{name} contains a ShardedTensor", hint)
     return [validate_tensor(exchange._endpoint.communicator, NAME, x) for x in tensors]
 
 
@@ -313,10 +319,10 @@ def _check_has_rows(leaf: Any, name: str) -> None:
     has_no_dims = isinstance(leaf, (Tensor, np.ndarray)) and leaf.ndim == 0
     if has_no_dims or np.isscalar(leaf) or isinstance(leaf, Path):
         raise SampleError(
-            f"{name} is one value for the whole batch",
-            "return a tensor or a list with one value per sample, for example with"
-            " reduction='none', or leave it out. If each output is a dict for one sample,"
-            " pass [outputs] with ids=",
+            f"{name} is a single value for the entire batch",
+            "Return a tensor or list with one value per sample (e.g. use reduction='none'), or"
+            " leave this value out. If each output is a dict for a single sample, pass [outputs]"
+            " together with ids=.",
         )
     if _may_contain_fields(leaf):
         kind = type(leaf).__name__

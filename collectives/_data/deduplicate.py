@@ -18,7 +18,7 @@ from torch import Tensor
 
 from .columns import SampleError
 
-ID_PER_ROW_HINT = "pass one integer or string for each row, as in ids=[x['id'] for x in outputs]"
+ID_PER_ROW_HINT = "Pass one integer or string per sample, e.g. ids=[x['id'] for x in outputs]."
 
 Vector = NDArray[Any]
 

@@ -116,14 +116,15 @@ def even_steps(
     """
     if not isinstance(getattr(exchange, "_endpoint", None), Endpoint):
         raise ArgumentError(
-            f"even_steps: expected an Exchange, got {exchange!r}. Call even_steps(loader, exchange)"
+            f"even_steps: expected an Exchange, got {exchange!r}. Call it as"
+            " even_steps(loader, exchange)."
         )
     if mode not in ("min_size", "max_size"):
         raise ArgumentError(f"even_steps: mode must be 'min_size' or 'max_size', got {mode!r}")
     if is_instance(loader, "CombinedLoader"):
         raise ArgumentError(
             "even_steps: Lightning cannot shard a wrapped CombinedLoader. Wrap each DataLoader"
-            " instead, as in CombinedLoader([even_steps(loader, exchange) for loader in loaders])"
+            " instead, e.g. CombinedLoader([even_steps(loader, exchange) for loader in loaders])."
         )
     wrap = _wrap_dataloader if isinstance(loader, DataLoader) else _EvenSteps
     return wrap(loader, exchange, mode)
@@ -190,7 +191,7 @@ class _EvenSteps:
         if self._num_steps is None:
             self._num_steps = self._agree_on_length()
         if self._num_steps == _UNSIZED:
-            raise TypeError("even_steps: the loader of at least one rank has no len()")
+            raise TypeError("even_steps: the loader has no len() on at least one rank")
         return self._num_steps
 
     @disable_compile
@@ -274,7 +275,8 @@ class _EvenSteps:
             self._exchange,
             "even_steps",
             f"len(loader) is {length}, but the loader yielded {actual} batches",
-            "correct its __len__, or remove it so that the ranks agree before every step",
+            "Fix the loader's __len__, or remove it so that the ranks check for remaining batches"
+            " before every step.",
         )
         if self._exchange.size > 1:
             self._exchange.abort(str(error))

@@ -267,9 +267,11 @@ def _read_local_outputs(
     """Append the outputs to ``columns``, and return this rank's manifest and row ids."""
     if not isinstance(outputs, (list, tuple)):
         problem = f"expected a list of outputs, got {type(outputs).__name__}"
-        raise SampleError(problem, "append one output per batch, or pass a single one as [output]")
+        raise SampleError(
+            problem, "Append one output per batch to a list, or wrap a single output as [output]."
+        )
     if (ids is None) == (loader is None):
-        raise SampleError("expected either ids= or loader=", "pass exactly one of them")
+        raise SampleError("expected either ids= or loader=", "Pass exactly one of them.")
     if loader is None:
         manifest = _SampleManifest()
         local_ids = _read_with_ids(outputs, ids, columns)
@@ -292,9 +294,10 @@ def _read_with_ids(outputs: Sequence[Any], ids: object, columns: Columns) -> Vec
             count += columns.append(output, f"outputs[{number}]", is_batch=True)
     if len(local_ids) != count:
         raise SampleError(
-            f"there are {len(local_ids)} ids for {count} rows",
-            f"{ID_PER_ROW_HINT}, and join the parts of an id into one string. Each output counts"
-            " as a batch; if it is a dict for one sample, pass them all as [outputs]",
+            f"got {len(local_ids)} ids for {count} samples",
+            f"{ID_PER_ROW_HINT} If an id has multiple components, join them into one string. Each"
+            " output is treated as a batch, so if yours are dicts for single samples, pass them"
+            " as [outputs].",
         )
     return local_ids
 
@@ -312,7 +315,7 @@ def _read_with_loader(
         batch = step if isinstance(step, list) else [step]
         if count != len(batch):
             problem = f"outputs[{number}] has {count} rows, but its batch has {len(batch)} samples"
-            raise SampleError(problem, f"return one row per sample, or {PASS_IDS_HINT}")
+            raise SampleError(problem, f"Return one row per sample, or {PASS_IDS_HINT}.")
         indices += batch
 
     manifest = _SampleManifest(dataset=describe_dataset(loader.dataset))
@@ -356,13 +359,13 @@ def _check_manifests(manifests: list[_SampleManifest]) -> None:
             raise SampleError(
                 f"the datasets differ: rank 0 has {first.dataset}, but rank {rank} has"
                 f" {other.dataset}",
-                f"on all ranks, {PASS_IDS_HINT}",
+                f"On all ranks, {PASS_IDS_HINT}.",
             )
         if other.sampler != first.sampler:
             raise SampleError(
                 f"the samplers differ: rank 0 has {first.sampler}, but rank {rank} has"
                 f" {other.sampler}",
-                "use the same seed and epoch on all ranks, or shuffle=False",
+                "Use the same seed and epoch on all ranks, or set shuffle=False.",
             )
     if first.shard is None:
         return
@@ -374,15 +377,15 @@ def _check_manifests(manifests: list[_SampleManifest]) -> None:
         shards = list(set(shards))
     if sorted(shards) == list(range(num_replicas)):
         return
-    problem = f"expected each rank of {first.sampler} once, got {shards!s:.80}"
-    hint = "pass an Exchange over the ranks that divide the dataset"
+    problem = f"expected each rank of {first.sampler} to appear exactly once, got {shards!s:.80}"
+    hint = "Pass an Exchange over the ranks that the dataset is split across"
     if len(manifests) < num_replicas:  # Don't suggest ids=, which would hide the missing samples.
         raise SampleError(
             f"{problem}, so samples are missing",
-            f"{hint}, and start all {num_replicas} of them. Under SLURM, --ntasks-per-node must"
-            " equal devices=",
+            f"{hint}, and make sure all {num_replicas} of them are launched. Under SLURM,"
+            " --ntasks-per-node must equal devices=.",
         )
-    raise SampleError(problem, f"{hint}, or {PASS_IDS_HINT}")
+    raise SampleError(problem, f"{hint}, or {PASS_IDS_HINT}.")
 
 
 def _find_structure(manifests: list[_SampleManifest]) -> tuple[Mapping[str, FieldSpec], Any]:
@@ -398,8 +401,10 @@ def _find_structure(manifests: list[_SampleManifest]) -> tuple[Mapping[str, Fiel
             idle_ranks.append(rank)
     if specs and idle_ranks and skeleton is None:
         raise SampleError(
-            f"rank {idle_ranks[0]} has no output, so it does not know the classes of the others",
-            "return plain dicts and tuples, or use ids= and give that rank an output with no rows",
+            f"rank {idle_ranks[0]} has no outputs, so it cannot rebuild the container types that"
+            " the other ranks use",
+            "Return plain dicts and tuples, or use ids= and give that rank an output with zero"
+            " samples.",
         )
     return specs, skeleton
 
@@ -413,7 +418,7 @@ def _gather_ids(local_ids: Vector, manifests: list[_SampleManifest], exchange: E
     examples = {type(key): key for key in ids}
     if len(examples) > 1:
         problem = f"the ids mix integers and strings, such as {examples[int]} and {examples[str]!r}"
-        raise SampleError(problem, "convert all of them with str()")
+        raise SampleError(problem, "Convert all of them with str().")
     return np.array(ids, dtype=object)
 
 
@@ -425,7 +430,7 @@ def _check_no_overlap(selection: RowSelection) -> None:
             f"ranks {selection.first_ranks[duplicate]} and {selection.duplicate_ranks[duplicate]}"
             f" both loaded index {selection.duplicate_ids[duplicate]} without a DistributedSampler,"
             " so it may or may not be the same sample",
-            f"pass the Trainer's loader, such as trainer.val_dataloaders, or {PASS_IDS_HINT}",
+            f"Pass the Trainer's loader (e.g. trainer.val_dataloaders), or {PASS_IDS_HINT}.",
         )
 
 
@@ -455,15 +460,15 @@ def _report_differences(
 
     duplicate, path = min(exchange.all_gather(sorted(differences.items())[:1]))
     key = selection.duplicate_ids.item(duplicate)
-    example = f"{key!r} in output{path} on rank {selection.duplicate_ranks[duplicate]}"
+    example = f"id {key!r} in output{path} on rank {selection.duplicate_ranks[duplicate]}"
     error = rank_error(
         exchange,
         NAME,
-        f"rows with the same id differ, as for {example}, so keeping the first row of each"
-        f" id loses {count} of them",
-        "pass ids= that no other row has on any rank, such as f'{video}/{clip}' or"
-        " f'{shard}/{key}', and clear the outputs before each pass. If samples do repeat, and"
-        ' differ only by chance or rounding, pass keep="first"',
+        f"rows with the same id differ (e.g. {example}), so keeping only the first row for each id"
+        f" loses {count} of them",
+        "Pass ids= that are unique across all ranks, such as f'{video}/{clip}' or"
+        " f'{shard}/{key}', and clear the outputs before each pass. If samples really do repeat"
+        ' and only differ because of randomness or rounding, pass keep="first".',
     )
     # A few mismatches only get a warning, since padding samples can give different results with a
     # stochastic model or a different batch width. Accelerate pads by up to one batch per rank,

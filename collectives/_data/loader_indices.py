@@ -28,7 +28,7 @@ from .columns import SampleError
 from .even_steps import loader_length
 
 PASS_IDS_HINT = (
-    "pass ids= instead of loader=, with an integer or a string that identifies each sample"
+    "pass ids= instead of loader=, with an integer or string that identifies each sample"
 )
 
 # Lightning's DistributedSampler subclasses. Their "dataset" wraps the sampler that they split
@@ -63,7 +63,7 @@ def find_indices(
         may_be_reshuffled = distributed.epoch != 0 or runs_loop or is_from_fabric
         if may_be_reshuffled:
             problem = "the sampler shuffles, and its epoch may have changed since the pass began"
-            raise SampleError(problem, f"{PASS_IDS_HINT}; or, for evaluation, use shuffle=False")
+            raise SampleError(problem, f"Use shuffle=False for evaluation, or {PASS_IDS_HINT}.")
 
     steps = [_to_indices(keys) for keys in sampler]
     _check_nothing_dropped(outputs, len(steps), loader)
@@ -102,12 +102,18 @@ def _find_sampler(loader: Any) -> Any:
         return _find_sampler(loader.__wrapped__)
     if not _iterates_like(loader, DataLoader):
         raise SampleError(
-            f"expected one plain DataLoader, got {type(loader).__name__}", PASS_IDS_HINT
+            f"expected a single plain DataLoader, got {type(loader).__name__}",
+            f"To fix this, {PASS_IDS_HINT}.",
         )
     if isinstance(loader.dataset, IterableDataset):
-        raise SampleError("an IterableDataset has no indices to sort by", PASS_IDS_HINT)
+        raise SampleError(
+            "an IterableDataset has no indices to sort by", f"To fix this, {PASS_IDS_HINT}."
+        )
     if loader.num_workers > 0 and not loader.in_order:
-        raise SampleError("with in_order=False, the order of the batches is unknown", PASS_IDS_HINT)
+        raise SampleError(
+            "with in_order=False, the order of the batches is unknown",
+            f"To fix this, {PASS_IDS_HINT}.",
+        )
     if loader.batch_sampler is None:
         return loader.sampler
     return unwrap_lightning_data(loader.batch_sampler)
@@ -123,7 +129,10 @@ def _check_sampler(sampler: Any) -> DistributedSampler[Any] | None:
     if name in _DISTRIBUTED_SAMPLER_WRAPPERS:
         _check_sampler(unwrap_lightning_data(sampler.dataset))
     elif not _iterates_like(sampler, DistributedSampler):
-        raise SampleError(f"the order in which the {name} has yielded is unknown", PASS_IDS_HINT)
+        raise SampleError(
+            f"cannot determine the order of the samples from {name}",
+            f"To fix this, {PASS_IDS_HINT}.",
+        )
     return cast("DistributedSampler[Any]", sampler)
 
 
@@ -143,11 +152,13 @@ def _check_count(outputs: Sequence[Any], count: int) -> None:
     has_too_many = any(output is not None for output in outputs[count:])
     if len(outputs) < count or has_too_many:
         raise SampleError(
-            f"there are {len(outputs)} outputs for {count} batches",
-            f"for a partial pass, a pass of your own or a CombinedLoader, {PASS_IDS_HINT}."
-            " Otherwise, append one output per batch, or None to skip it, and clear the list before"
-            " each pass, also after the sanity check. Under a Trainer, pass its loader, such as"
-            " trainer.val_dataloaders",
+            f"got {len(outputs)} outputs for {count} batches",
+            "Check the following:\n"
+            "- Append one output per batch, or None to skip a batch.\n"
+            "- Clear the list before each pass, including after the sanity check.\n"
+            "- With a Trainer, pass its loader, e.g. trainer.val_dataloaders.\n"
+            "- For a partial pass, a pass that you run yourself or a CombinedLoader,"
+            f" {PASS_IDS_HINT}.",
         )
 
 
@@ -158,7 +169,7 @@ def _check_nothing_dropped(outputs: Sequence[Any], count: int, loader: Any) -> N
     has_ended_early = len(outputs) < count
     if has_ended_early and len(outputs) == loader_length(loader):
         raise SampleError(
-            f"even_steps has dropped {count - len(outputs)} of {count} batches",
-            'pass mode="max_size" to it, and answer a batch that is None by making the same'
-            " exchanges with no rows",
+            f"even_steps dropped {count - len(outputs)} of {count} batches",
+            'Pass mode="max_size" to even_steps to keep them. When a rank gets None as its batch,'
+            " it should make the same exchanges with empty tensors.",
         )

@@ -84,20 +84,20 @@ def distributed_sampler(
             exchange,
             "distributed_sampler",
             f"expected an Exchange over all {dist.get_world_size()} ranks, got one over"
-            f" {exchange.size}, which does not tell whether the others need the same samples or"
+            f" {exchange.size}, so it's unclear whether the other ranks need the same samples or"
             " different ones",
-            "give distributed_sampler an Exchange over all ranks, such as"
-            " Exchange.from_device_mesh(mesh) for the whole mesh, and name in replicate= the axes"
-            " whose ranks share a sample; or use torch's DistributedSampler(dataset, num_replicas,"
-            " rank) with the data-parallel size and rank",
+            "Pass an Exchange over all ranks, e.g. Exchange.from_device_mesh(mesh) with the full"
+            " mesh, and set replicate= to the axes whose ranks share a sample. Alternatively, use"
+            " PyTorch's DistributedSampler(dataset, num_replicas, rank) with the data-parallel"
+            " size and rank.",
         )
     if not hasattr(dataset, "__len__"):
         raise rank_error(
             exchange,
             "distributed_sampler",
             f"expected a map-style dataset, got {type(dataset).__name__}",
-            "shard an iterable dataset by the data-parallel coordinate in"
-            " exchange.topology.coords(exchange.rank)",
+            "Shard an iterable dataset yourself, using the data-parallel coordinate from"
+            " exchange.topology.coords(exchange.rank).",
         )
     replicas = find_replicas(exchange, replicate, "distributed_sampler")
     exchange._endpoint.record_early_read(find_call_site())

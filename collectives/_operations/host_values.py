@@ -208,7 +208,7 @@ def gather_json(
     """Return every rank's ``value``, validated against ``kind`` with ``records.parse``."""
     values = []
     for rank, message in enumerate(gather_bytes(exchange, call_key, json.dumps(value).encode())):
-        what = f"{call_key.operation} {at_rank(exchange)}: the message of rank {rank}"
+        what = f"{call_key.operation} {at_rank(exchange)}: the message from rank {rank}"
         values.append(parse(kind, message, what, max_bytes=MAX_MESSAGE_BYTES))
     return values
 
@@ -274,7 +274,7 @@ def check_allocation(
     """Abort the group if the tensors announced by other ranks could never fit on their devices."""
     for spec in specs:
         if not _is_possible_shape(spec.shape):
-            problem = f"another rank announced a tensor of the impossible shape {spec.shape[:8]}"
+            problem = f"another rank announced a tensor with an impossible shape, {spec.shape[:8]}"
             raise reject_metadata(exchange, operation, problem)
     for device in set(devices):
         needed = 0
@@ -288,7 +288,7 @@ def check_allocation(
                 operation,
                 f"the tensors that other ranks announced need {needed / 2**30:.4g} GiB, but"
                 f" {device} has {capacity / 2**30:.4g} GiB",
-                "send them in several parts",
+                "Split them across multiple calls.",
             )
 
 
@@ -296,7 +296,7 @@ def reject_metadata(
     exchange: ExchangeBase,
     operation: str,
     problem: str,
-    hint: str = "check that all ranks run the same version of this library",
+    hint: str = "Check that all ranks are running the same version of this library.",
 ) -> CollectivesError:
     """Report invalid metadata to the peers, and return the error for this rank to raise.
 
@@ -325,9 +325,9 @@ def _check_local_length(exchange: ExchangeBase, operation: str, message: bytes) 
         raise rank_error(
             exchange,
             operation,
-            f"the Python values and the description of a pytree may take {MAX_MESSAGE_BYTES} bytes,"
-            f" but these take {len(message)}",
-            "convert long lists to tensors, or send the pytree in several parts",
+            f"a pytree's Python values and description are limited to {MAX_MESSAGE_BYTES} bytes,"
+            f" but this one needs {len(message)}",
+            "Convert long lists to tensors, or split the pytree across multiple calls.",
         )
 
 

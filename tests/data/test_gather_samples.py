@@ -300,7 +300,7 @@ def test_paths_and_arrays_of_strings(parts: list[list[int]], batch_size: int | N
             assert result["zipped"] == files
             assert result["records"] == records
             outputs = [[{"names": names}] * len(index) for index in loader]
-            assert_rejected(r"of dtype <U11.*tolist\(\)", outputs, loader, exchange)
+            assert_rejected(r"(?s)of dtype <U11.*tolist\(\)", outputs, loader, exchange)
             remedied = [[{"names": names.tolist()}] * len(index) for index in loader]
             assert (
                 gather_samples(remedied, exchange, loader=loader) == [{"names": names.tolist()}] * 5
@@ -315,7 +315,9 @@ def test_dates_are_sent_as_strings(unit: str) -> None:
     def _(exchange: Exchange) -> None:
         loader = numbers(exchange, 7, batch_size=2)
         outputs = [dates[index.tolist()] for index in loader]
-        assert_rejected(rf"dtype datetime64\[{unit}\].*astype\(str\)", outputs, loader, exchange)
+        assert_rejected(
+            rf"(?s)dtype datetime64\[{unit}\].*astype\(str\)", outputs, loader, exchange
+        )
         result = gather_samples([x.astype(str) for x in outputs], exchange, loader=loader)
         assert repr(result.astype("datetime64")) == repr(dates)
 
@@ -356,7 +358,7 @@ def test_samples_that_were_not_evaluated_have_no_row() -> None:
         expect(evaluate(split(exchange, 10, drop_last=True), exchange), range(8))
         loader = split(exchange, 10)
         first, _, last = loader
-        assert_rejected("1 outputs for 3 batches.*ids=", [first], loader, exchange)
+        assert_rejected("(?s)1 outputs for 3 batches.*ids=", [first], loader, exchange)
         expect(gather_samples([first, None, last], exchange, loader=loader), [0, 1, 2, 3, 8, 9])
 
 
@@ -377,7 +379,7 @@ def test_ranks_that_split_each_sample(shape: tuple[int, int]) -> None:
         loader = DataLoader(dataset, batch_size=2, sampler=sampler)
         outputs = [{**batch, "x": shard(batch["x"], exchange, {1: "cp"})} for batch in loader]
         assert_rejected(
-            r"\['x'\] has a ShardedTensor.*parallel.full_tensor", outputs, loader, exchange
+            r"\['x'\] contains a ShardedTensor.*parallel.full_tensor", outputs, loader, exchange
         )
         expect(gather_samples([full_tensor(x) for x in outputs], exchange, loader=loader), range(7))
 
@@ -393,23 +395,23 @@ def test_ranks_that_split_each_sample(shape: tuple[int, int]) -> None:
         ("4 outputs for 2 batches", lambda outputs: outputs * 2),
         ("1 rows, but its batch has 2", lambda outputs: outputs[::-1]),
         ("expected a list of outputs, got Tensor", torch.cat),
-        ("one value for the whole batch", lambda outputs: [x.sum() for x in outputs]),
-        ("one value for the whole batch", lambda outputs: [(x, 0.5) for x in outputs]),
-        ("one value for the whole batch", lambda outputs: ["ab", "c"]),
+        ("single value for the entire batch", lambda outputs: [x.sum() for x in outputs]),
+        ("single value for the entire batch", lambda outputs: [(x, 0.5) for x in outputs]),
+        ("single value for the entire batch", lambda outputs: ["ab", "c"]),
         (r"shape \(1,\), but .*\(2,\) in earlier outputs", lambda x: [x[0], x[1][:, :1]]),
         (r"shape \(1,\), but .*\(2,\) on lower ranks", lambda outputs: [x[:, :1] for x in outputs]),
         ("float32 .*, but int64 .* on lower ranks", lambda outputs: [x.float() for x in outputs]),
         ("is a dict, but int64", lambda outputs: [{"x": x} for x in outputs]),
-        ("has an object of type object", lambda outputs: [object()]),
-        ("has an array of dtype object", lambda outputs: [np.array([{}, "b"])]),
-        ("has an array of dtype .S1", lambda outputs: [np.array([b"a", b"b"])]),
-        ("one value for the whole batch", lambda outputs: [np.array("ab")]),
-        ("one value for the whole batch", lambda outputs: [Path("ab")]),
+        ("contains an object of type object", lambda outputs: [object()]),
+        ("contains an array of dtype object", lambda outputs: [np.array([{}, "b"])]),
+        ("contains an array of dtype .S1", lambda outputs: [np.array([b"a", b"b"])]),
+        ("single value for the entire batch", lambda outputs: [np.array("ab")]),
+        ("single value for the entire batch", lambda outputs: [Path("ab")]),
         ("1 rows, but its batch has 2", lambda outputs: [np.array(["ab"])]),
-        ("has an object of type Pair", lambda outputs: [[Pair(x, x) for x in outputs[0]]]),
-        ("has a key that is not", lambda outputs: [[{(0, 1): x} for x in outputs[0]]]),
+        ("contains an object of type Pair", lambda outputs: [[Pair(x, x) for x in outputs[0]]]),
+        ("contains a key that is not", lambda outputs: [[{(0, 1): x} for x in outputs[0]]]),
         ("expected a dense tensor", lambda outputs: [[{"x": x.to_sparse()} for x in outputs[0]]]),
-        ("one value for the whole batch", lambda outputs: [(0.5, 0.9)]),
+        ("single value for the entire batch", lambda outputs: [(0.5, 0.9)]),
         ("samples or fields", lambda outputs: [[("a", "b"), ("c", "d")]]),
         ("expected a dense tensor", lambda outputs: [x.to_sparse() for x in outputs]),
     ],
@@ -431,7 +433,9 @@ def test_other_objects_name_all_gather_object(rank: int) -> None:
     exchange = Exchange(Ring, RawDDPAdapter())
     loader = DataLoader(samples(2), sampler=[rank])
     outputs = [[{rank}]]
-    assert_rejected("of type set.*torch.distributed.all_gather_object", outputs, loader, exchange)
+    assert_rejected(
+        "(?s)of type set.*torch.distributed.all_gather_object", outputs, loader, exchange
+    )
     gathered = [None, None]
     dist.all_gather_object(gathered, outputs)
     assert repr(gathered) == "[[[{0}]], [[{1}]]]"
@@ -443,7 +447,7 @@ def test_ranks_without_outputs() -> None:
         loader = DataLoader(samples(1), sampler=[[0], []][exchange.rank])
         assert gather_samples([None], exchange, loader=loader) is None
         outputs = [Pair(batch["x"], batch["file"]) for batch in loader]
-        assert_rejected("rank 1 has no output.*plain dicts", outputs, loader, exchange)
+        assert_rejected("rank 1 has no outputs.*plain dicts", outputs, loader, exchange)
 
 
 class Stream(IterableDataset[int]):
@@ -455,7 +459,7 @@ class Stream(IterableDataset[int]):
     ("message", "loader"),
     [
         ("IterableDataset", DataLoader(Stream())),
-        ("expected one plain DataLoader, got list", [DataLoader(samples(2))] * 2),
+        ("expected a single plain DataLoader, got list", [DataLoader(samples(2))] * 2),
         ("in_order=False", DataLoader(samples(2), num_workers=1, in_order=False)),
         ("read the arguments: TypeError", DataLoader(samples(2), sampler=["a key"])),
     ],
@@ -541,7 +545,7 @@ def test_a_changing_order_is_rejected_and_no_state_changes(kind: str, count: int
     for _ in range(10):  # Two samples often come in the same order twice.
         outputs = [batch for batch in loader]  # noqa: C416 - list() would call len().
         before = random_states(generator)
-        assert_rejected("has yielded is unknown.*ids=", outputs, loader, exchange)
+        assert_rejected("cannot determine the order.*ids=", outputs, loader, exchange)
         assert random_states(generator) == before
 
 
@@ -649,7 +653,9 @@ def test_batch_limits_and_samplers_under_a_trainer(rank: int) -> None:
 
     trainer = make_trainer(namespace)
     outputs = trainer.predict(module, [plain, backward])
-    assert_rejected("expected one plain DataLoader", outputs, trainer.predict_dataloaders, exchange)
+    assert_rejected(
+        "expected a single plain DataLoader", outputs, trainer.predict_dataloaders, exchange
+    )
     for own, loader in zip(outputs, trainer.predict_dataloaders, strict=True):
         expect(gather_samples(own, exchange, loader=loader), range(7))
 
@@ -660,7 +666,7 @@ def test_batch_limits_and_samplers_under_a_trainer(rank: int) -> None:
 def test_outputs_of_the_sanity_check_are_rejected(limit: float, message: str) -> None:
     module = make_module("lightning.pytorch", clears=False)
     loader = DataLoader(samples(20))
-    with pytest.raises(ArgumentError, match=f"{message} batches.*sanity check"):
+    with pytest.raises(ArgumentError, match=f"(?s){message} batches.*sanity check"):
         make_trainer("lightning.pytorch", limit_val_batches=limit).fit(module, loader, loader)
 
 

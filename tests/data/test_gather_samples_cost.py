@@ -184,9 +184,9 @@ def test_all_ranks_raise_together_with_dst(size: int) -> None:
     @on_ranks(size)
     def _(exchange: Exchange) -> None:
         outputs = [torch.arange(2)]
-        with pytest.raises(ArgumentError, match=f"for 7 in output on rank 0.* loses {size} "):
+        with pytest.raises(ArgumentError, match=f"id 7 in output on rank 0.* loses {size} "):
             gather_samples(outputs, exchange, ids=[7, 7], dst=size - 1)
-        with pytest.raises(ArgumentError, match="on rank 0, there are 1 ids for 2 rows"):
+        with pytest.raises(ArgumentError, match="on rank 0, got 1 ids for 2 samples"):
             gather_samples(outputs, exchange, ids=[7, 8] if exchange.rank else [7], dst=size - 1)
         result = gather_samples(outputs, exchange, ids=[7, 7], keep="first", dst=0)
         torch.testing.assert_close(result, None if exchange.rank else torch.tensor([0]))
@@ -196,7 +196,7 @@ def test_all_ranks_warn_together_with_dst() -> None:
     def program(exchange: Exchange) -> None:
         gather_samples([[exchange.rank]], exchange, ids=["aba"[exchange.rank]], dst=1)
 
-    with pytest.warns(UserWarning, match="for 'a' in output on rank 2") as caught:
+    with pytest.warns(UserWarning, match="id 'a' in output on rank 2") as caught:
         on_ranks(3)(program)
     assert len(caught) == 3
 

@@ -146,9 +146,9 @@ def test_kinds_of_ids(size: int) -> None:
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"ids": [7]}, "1 ids for 2 rows"),
-        ({"ids": [7, None]}, "1 ids for 2 rows"),
-        ({"ids": [("a", "x"), ("a", "y")]}, "4 ids for 2 rows"),
+        ({"ids": [7]}, "1 ids for 2 samples"),
+        ({"ids": [7, None]}, "1 ids for 2 samples"),
+        ({"ids": [("a", "x"), ("a", "y")]}, "4 ids for 2 samples"),
         ({"ids": torch.tensor([7.0, 8.0])}, "as ids, got float"),
         ({"ids": [True, False]}, "as ids, got bool"),
         ({"ids": {7, 8}}, "as ids, got set"),
@@ -218,7 +218,7 @@ def test_a_single_differing_row_warns(ids: list[Any]) -> None:
         result = gather_samples([{"y": own + (own == 7) * exchange.rank}], exchange, ids=own)
         assert result["y"].tolist() == sorted({*ids[0], *ids[1]})
 
-    with pytest.warns(UserWarning, match=r"as for 7 in output\['y'\] on rank 1") as caught:
+    with pytest.warns(UserWarning, match=r"id 7 in output\['y'\] on rank 1") as caught:
         on_ranks(2)(program)
     assert len(caught) == 2
 
@@ -242,7 +242,7 @@ def test_padding_of_a_loader_reveals_a_collate_fn_that_sorts() -> None:
         loader = DataLoader(data, batch_size=2, sampler=sampler, collate_fn=sorted)
         gather_samples(list(loader), exchange, loader=loader)
 
-    with pytest.warns(UserWarning, match="same id differ.*pass ids="):
+    with pytest.warns(UserWarning, match="same id differ.*Pass ids="):
         on_ranks(2)(program)
 
 
@@ -400,7 +400,7 @@ def test_containers_that_would_lose_data_are_rejected(size: int) -> None:
         with pytest.raises(ArgumentError, match="the attribute 'scale'"):
             gather_samples([scaled], exchange, ids=ids)
         records = [Prediction(i) for i in ids]
-        with pytest.raises(ArgumentError, match=r"convert a dataclass with vars\(\)"):
+        with pytest.raises(ArgumentError, match=r"Convert a dataclass with vars\(\)"):
             gather_samples([records], exchange, ids=ids)
         result = gather_samples([[vars(x) for x in records]], exchange, ids=ids)
         assert [x["logits"] for x in result] == list(range(2 * size))
@@ -434,7 +434,7 @@ def test_padding(parts: list[list[int]]) -> None:
         loader = DataLoader(data, batch_size=2, sampler=ids, collate_fn=tokenize)
         outputs = list(loader)
         assert_rejected("rows of shape.*pass padding_value=", outputs, loader, exchange)
-        with pytest.raises(ArgumentError, match="bool, which cannot hold padding_value=-100"):
+        with pytest.raises(ArgumentError, match="bool, which cannot represent padding_value=-100"):
             gather_samples(outputs, exchange, ids=ids, padding_value=-100)
 
         values = {"tokens": -100, "mask": 0, "scores": math.nan}

@@ -226,7 +226,7 @@ def test_rejections_under_fabric(rank: int) -> None:
     with pytest.raises(ContextError, match="Under Fabric, pass strategy=RankLocalStrategy"):
         fabric.setup(Module(EXPERTS, shard=(rank, 2))).training_step(x)
     fabric, model = launch(JOBS["gossip"])
-    with pytest.raises(ArgumentError, match="call independent_replicas"):
+    with pytest.raises(ArgumentError, match="Call independent_replicas"):
         model.exchange.gossip_(fabric.setup(model))
 
 

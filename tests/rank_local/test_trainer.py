@@ -672,7 +672,7 @@ def test_initial_weights_of_replicas(rank: int, tmp_path: Path) -> None:
 @pytest.mark.ranks(2, timeout=100)
 @pytest.mark.filterwarnings("ignore:fit. the ranks have the same seed")
 def test_gossip_without_rank_local_raises(rank: int) -> None:
-    with pytest.raises(Exception, match=r"DDP averages .* call independent_replicas"):
+    with pytest.raises(Exception, match=r"DDP averages .* Call independent_replicas"):
         make_trainer().fit(Module(JOBS["gossip"], marked=False), loader(rank))
 
 

@@ -56,17 +56,21 @@ _RANK_LOCAL_METADATA_KEYS = ("rank_local", "assign_to_params_buffers")
 _Builder = Callable[[list[Any]], Any]
 _Path = tuple[str | int, ...]
 
-_TUPLE_HINT = "pass rows as a list, as in list(ids), and fields or columns as a dict"
+_TUPLE_HINT = (
+    "If they're samples, pass a list, e.g. list(ids). If they're fields or columns, pass a dict."
+)
 _OBJECTS_HINT = (
-    "pass rows as a plain list of numbers, strings, lists or dicts, and fields or columns as a dict"
+    "If they're samples, pass a plain list of numbers, strings, lists or dicts. If they're fields"
+    " or columns, pass a dict."
 )
 _COLLATED_HINT = (
-    "make each row a plain list, as in [[pred, ref], ...], or pass columns as a dict, as in"
-    " {'pred': preds, 'ref': refs}"
+    "If they're samples, make each one a plain list, e.g. [[pred, ref], ...]. If they're columns,"
+    " pass a dict, e.g. {'pred': preds, 'ref': refs}."
 )
 _RECORDS_HINT = (
-    "pass fields as a dict, as in {'query': query, 'document': document}. For a record per sample,"
-    " use collectives.gather_samples, or pass a list and convert its tensors with .tolist()"
+    "If they're fields, pass a dict, e.g. {'query': query, 'document': document}. If you have one"
+    " record per sample, use collectives.gather_samples, or pass a list and convert its tensors"
+    " with .tolist()."
 )
 
 
@@ -139,7 +143,7 @@ def reject_values(values: Sequence[Value], where: Ranked, operation: str) -> Non
         if isinstance(value, (list, tuple)) and all(item is None for item in value):
             continue
         problem = f"expected only tensors, got {value!r:.80}"
-        raise rank_error(where, operation, problem, "convert it to a tensor, or remove it")
+        raise rank_error(where, operation, problem, "Convert it to a tensor, or remove it.")
 
 
 def check_rows(
@@ -196,7 +200,7 @@ def check_rows(
 
     def ambiguity_error(node: object, path: str, hint: str) -> Exception:
         kind = type(node).__name__
-        problem = f"cannot tell whether the items of the {kind} at {path} are rows or fields"
+        problem = f"cannot tell whether the items of the {kind} at {path} are samples or fields"
         return rank_error(where, operation, problem, hint)
 
     check(tree, root, path="tree")
@@ -334,7 +338,7 @@ def _flatten_into(
 
     if len(path) > _MAX_DEPTH:
         problem = f"the tree contains itself at {_format_path(path[:8])}..."
-        raise rank_error(where, operation, problem, "remove the cycle")
+        raise rank_error(where, operation, problem, "Remove the cycle.")
     node = open_container(tree)
     if node is None or node.unsendable:
         raise _cannot_flatten(tree, node, where, operation, path)
@@ -385,14 +389,17 @@ def _cannot_flatten(
             "expected a tensor, a numeric array, a real number or a string, or a tuple, list, dict"
             f" or dataclass (without init=False fields) of those, got {kind} at {location}"
         )
-        hint = "convert it to a tensor, a list or a dict, or register its class as a pytree node"
+        hint = "Convert it to a tensor, list or dict, or register its class as a pytree node."
     else:
         problem = f"cannot send {node.unsendable[0]} of the {kind} at {location}"
-        hint = "pass the contents as a dict, or register a pytree node that has them as children"
+        hint = (
+            "Pass the contents as a dict, or register the class as a pytree node with the contents"
+            " as children."
+        )
         if _is_tensordict(tree):
-            hint = "convert the TensorDict or tensorclass with .to_dict()"
+            hint = "Convert the TensorDict or tensorclass with .to_dict()."
         elif is_dataclass(tree) and not node.static:
-            hint = "make it a field or a property, or register the class as a pytree node"
+            hint = "Make it a field or a property, or register the class as a pytree node."
     return rank_error(where, operation, problem, hint)
 
 

@@ -151,7 +151,7 @@ def test_custom_container_needs_a_placeholder(size: int) -> None:
 
     expected = [Sample(torch.ones(3), "a")] * size
     assert_same(simulate(size, program, Sample(torch.empty(0), "")), expected)
-    with pytest.raises(ExchangeError, match=r"sender's pytree is Sample.* pass a placeholder"):
+    with pytest.raises(ExchangeError, match=r"sender's pytree is Sample.* Pass a placeholder"):
         simulate(size, program, None)
 
 
@@ -296,7 +296,7 @@ def test_unclear_batch_of_any_size_can_only_be_moved(case: str, rows: int) -> No
     simulate(2, program)
     alone = Exchange(Ring, RawDDPAdapter(alone=True))
     for operation in ("all_gather", "gather", "scatter"):
-        with pytest.raises(ArgumentError, match=r"at tree.* are rows or fields"):
+        with pytest.raises(ArgumentError, match=r"at tree.* are samples or fields"):
             getattr(alone, operation)(batch, 0)
 
 
@@ -305,11 +305,15 @@ def test_unclear_batch_of_any_size_can_only_be_moved(case: str, rows: int) -> No
     [
         ((0, 1), r"list\(ids\)", [0, 1]),
         (([1, 2], [3, 4]), r"list\(ids\)", [[1, 2], [3, 4]]),
-        (([1, 2], [3, 4]), "columns as a dict", {"a": [1, 2], "b": [3, 4]}),
+        (([1, 2], [3, 4]), "columns, pass a dict", {"a": [1, 2], "b": [3, 4]}),
         (({"id": 0}, {"id": 1}), r"list\(ids\)", [{"id": 0}, {"id": 1}]),
         (deque([0, 1]), "plain list", [0, 1]),
         ([("p", "r"), ("q", "s")], r"\[\[pred, ref\], ", [["p", "r"], ["q", "s"]]),
-        ([("p", "q"), {"id": ["r", "s"]}], "as a dict", {"q": ("p", "q"), "d": {"id": ["r", "s"]}}),
+        (
+            [("p", "q"), {"id": ["r", "s"]}],
+            "pass a dict",
+            {"q": ("p", "q"), "d": {"id": ["r", "s"]}},
+        ),
     ],
 )
 def test_fixes_for_unclear_rows(unclear: object, hint: str, clear: object) -> None:
@@ -332,7 +336,9 @@ def test_records_with_tensors_are_rejected(operation: str, count: int) -> None:
     records = [{"boxes": boxes}] * count
     pairs = [(boxes.numpy(), "cat")] * count
     for tree in (records, tuple(records), {"found": records}, (boxes, tuple(records)), pairs):
-        with pytest.raises(ArgumentError, match=r"(?s)rows or fields.*as a dict.*\.tolist\(\)"):
+        with pytest.raises(
+            ArgumentError, match=r"(?s)samples or fields.*pass a dict.*\.tolist\(\)"
+        ):
             getattr(exchange, operation)(tree, 0)
 
 
@@ -372,7 +378,7 @@ def test_arrays_arrive_as_arrays(size: int) -> None:
 
 def test_tuple_of_none_alongside_a_tensor_is_rejected() -> None:
     exchange = Exchange(Ring, RawDDPAdapter(alone=True))
-    with pytest.raises(ArgumentError, match=r"tuple at tree\[1\] are rows or fields"):
+    with pytest.raises(ArgumentError, match=r"tuple at tree\[1\] are samples or fields"):
         exchange.scatter(zipped([None, None]), 0)
 
 
@@ -382,7 +388,7 @@ def test_outermost_tuple_holds_fields() -> None:
         return exchange.all_gather((0.5, exchange.rank))
 
     assert simulate(2, program) == [([0.5, 0.5], [0, 1])] * 2
-    with pytest.raises(ArgumentError, match="tuple at tree are rows or fields"):
+    with pytest.raises(ArgumentError, match="tuple at tree are samples or fields"):
         Exchange(Ring, RawDDPAdapter(alone=True)).scatter(({"id": 0}, {"id": 1}), 0)
 
 
@@ -614,7 +620,7 @@ def test_length_of_python_values_is_bounded(
         getattr(Exchange(Ring, adapter), operation)("x" * 2000)
 
     monkeypatch.setattr(host_values, "MAX_MESSAGE_BYTES", 1000)
-    with pytest.raises(ArgumentError, match="may take 1000 bytes"):
+    with pytest.raises(ArgumentError, match="limited to 1000 bytes"):
         simulate(2, program)
     monkeypatch.setattr(host_values, "_check_local_length", lambda *_: None)
     with pytest.raises(ExchangeError, match="announced a description of 2004 bytes"):
