@@ -25,7 +25,7 @@ import time
 from functools import partial
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
-from .._protocol.diagnosis import LONGER_TIMEOUT, hint_for_missing_rank
+from .._protocol.diagnosis import LONGER_TIMEOUT, fixes_for_missing_rank, format_fixes
 from .._protocol.records import encode, parse, shorten
 from .._protocol.transport import ConnectionLostError, TransportTimeoutError
 from .._runtime.settings import probe_delay_seconds, stall_seconds
@@ -395,13 +395,13 @@ class StatusProbe:
     def _log_wait(self, wait: Wait, straggler: Straggler, waited: float) -> None:
         _log.warning(
             "%s.\nRank %d has waited %.0f s of %g s in %s. If a rank is just slow, you can ignore"
-            " this warning. Otherwise: %s",
+            " this warning. Otherwise:\n%s",
             straggler.text,
             self._rank,
             waited,
             wait.timeout,
             wait.label,
-            _hint(wait, straggler),
+            format_fixes(*_fixes(wait, straggler)),
         )
 
     def find_cause(self, error: Exception, wait: Wait | None) -> Cause:
@@ -430,10 +430,10 @@ class StatusProbe:
     def _explain_timeout(self, wait: Wait) -> Cause:
         """Return the cause for a wait that timed out, to be raised as ``ExchangeTimeout``."""
         straggler = self._wait_for_straggler(wait)
-        hint = _hint(wait, straggler)
+        hint = format_fixes(*_fixes(wait, straggler), LONGER_TIMEOUT)
         text = (
             f"rank {self._rank} got no response from rank {wait.peer} within {wait.timeout:g} s:"
-            f" {straggler.text}.\n{hint} {LONGER_TIMEOUT}"
+            f" {straggler.text}.\n{hint}"
         )
         return Cause(
             "ExchangeTimeout",
@@ -583,31 +583,31 @@ def _first_warning_delay(straggler: Straggler) -> float:
     return WARN_AFTER
 
 
-def _hint(wait: Wait, straggler: Straggler) -> str:
+def _fixes(wait: Wait, straggler: Straggler) -> list[str]:
     """Suggest what to check if the straggler isn't just slow, for a warning or timeout error."""
     if straggler.state == "unreachable":
-        return (
+        return [
             f"Check that rank {straggler.rank}'s node is up and reachable from rank"
             f" {straggler.prober}'s node. A rank can also be unresponsive because it's suspended,"
             " holding the GIL, or sending a large tensor over a slow link."
-        )
+        ]
     if straggler.state == "held up":
-        return (
+        return [
             f"Those rank numbers refer to the other group. See the error on rank {straggler.rank}."
-        )
+        ]
     if straggler.state == "signaled":
-        return (
+        return [
             "If the handler calls a collective, set a flag there instead, and check it in the"
             " training loop."
-        )
+        ]
     if wait.payload:
-        return "Check that rank's logs."
+        return ["Check that rank's logs."]
     label = wait.label
-    hint = hint_for_missing_rank(label.description, label.position)
+    fixes = fixes_for_missing_rank(label.description, label.position)
     if label.description.is_backward:
         # If the peer is still running, it may not have skipped this backward exchange at all. It
         # could be stuck somewhere before its backward pass.
         stuck = "Check whether that rank is blocked in a call that only some ranks make."
         # List the more likely cause first. If there are unjoined exchanges, it's a missing join().
-        hint = f"{hint} {stuck}" if label.position.unjoined else f"{stuck} {hint}"
-    return hint
+        return [*fixes, stuck] if label.position.unjoined else [stuck, *fixes]
+    return fixes

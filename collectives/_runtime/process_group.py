@@ -166,7 +166,7 @@ def find_context(
     Args:
         choice: The process group that the user asked for.
         source: The framework's name, for error messages, e.g. ``"Trainer"``.
-        hint: The fix to suggest in error messages, as a sentence with no trailing period.
+        hint: The fix to suggest in error messages.
         device: The device that exchanged tensors are on. Defaults to the process group's device.
         rank_and_size: The global rank and world size reported by the framework, if available.
             They're checked against the default process group.
@@ -204,7 +204,7 @@ def complete_context(
         reported: The global rank, world size, local rank, node rank and device according to the
             framework, with ``group=None``.
         choice: The process group that the user asked for.
-        hint: The fix to suggest in error messages, as a sentence with no trailing period.
+        hint: The fix to suggest in error messages.
         strategy: An object whose optional ``device_mesh`` attribute is the ``DeviceMesh`` that
             ``choice.mesh_axis`` refers to.
 
@@ -317,7 +317,7 @@ def _check_single_process(reported: Context, hint: str) -> None:
     if reported.size > 1:
         raise ContextError(
             f"no process group: the {reported.source} runs {reported.size} processes, but"
-            f" torch.distributed is not initialized {at_rank(reported)}. {hint}."
+            f" torch.distributed is not initialized {at_rank(reported)}. {hint}"
         )
     if _Process.has_had_group:  # The distributed job is over, and we're continuing on our own.
         return
@@ -330,7 +330,7 @@ def _check_single_process(reported: Context, hint: str) -> None:
     if reason:
         raise ContextError(
             f"no process group: {reason}, but the {reported.source} runs each process as an"
-            f" independent job {at_rank(where)}. {hint}. If you do want independent jobs, use a"
+            f" independent job {at_rank(where)}. {hint} If you do want independent jobs, use a"
             " separate Exchange for them and pass alone=True to its adapter."
         )
 
@@ -343,7 +343,7 @@ def _check_matches_group(group: ProcessGroup, reported: Context, hint: str) -> N
         raise ContextError(
             f"the {reported.source} and torch.distributed disagree: the {reported.source} reports"
             f" rank {reported.rank} of {reported.size}, but torch.distributed reports rank {rank}"
-            f" of {size}. {hint}. Alternatively, pass group=torch.distributed.group.WORLD or"
+            f" of {size}. {hint} Alternatively, pass group=torch.distributed.group.WORLD or"
             " alone=True to the adapter."
         )
 

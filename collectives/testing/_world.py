@@ -77,7 +77,7 @@ class _PostedMessage:
 
     def _action(self) -> str:
         if self.tensor is None:
-            return "waits for" if self.receive else "sends a message to"
+            return "is waiting for" if self.receive else "is sending to"
         dtype = str(self.tensor.dtype).removeprefix("torch.")
         what = f"{dtype}{list(self.tensor.shape)}"
         if self.receive:
@@ -521,5 +521,5 @@ def _report(what: str, items: Sequence[object], hint: str) -> str:
     omitted = len(items) - _LINES_SHOWN
     if omitted > 0:
         lines.append(f"... and {omitted} more")
-    lines.append(hint)
+    lines += hint.splitlines()
     return "\n  ".join(lines)
