@@ -54,5 +54,5 @@ class AdapterCounter:
         group = default_group()
         if group is None:
             raise ContextError("AdapterCounter: expected a default process group, got none")
-        what = f"the count of Trainers that rank {group.rank()} read from the store"
+        what = f"the Trainer count that rank {group.rank()} read from the store"
         return add_to_counter(counter_store(group), "Trainers", increment, what)

@@ -164,10 +164,10 @@ class DDPGuard:
         raise rank_error(
             self._where,
             "backward",
-            f"the loss did not use the parameters {abbreviate(unused)}, but DDP waits for their"
-            " gradients",
-            'pass strategy="ddp_find_unused_parameters_true" to the Trainer or, if you pass a'
-            " strategy object, find_unused_parameters=True to that",
+            f"the loss did not use the parameters {abbreviate(unused)}, but DDP is waiting for"
+            " their gradients",
+            'Pass strategy="ddp_find_unused_parameters_true" to the Trainer. If you use a strategy'
+            " object, create it with find_unused_parameters=True.",
             kind=ContextError,
         )
 

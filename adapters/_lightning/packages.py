@@ -26,7 +26,9 @@ def import_packages(*names: str) -> list[Any]:
             if not is_too_old(package):
                 packages.append(package)
     if not packages:
-        raise ImportError(f"expected {' or '.join(names)} 2.1 or newer; run pip install lightning")
+        raise ImportError(
+            f"expected {' or '.join(names)} 2.1 or newer. Run `pip install -U lightning`."
+        )
     return packages
 
 
@@ -62,8 +64,8 @@ class EitherPackage:
         kind: Any = type(self)
         if "_standalone" not in vars(kind):
             raise ArgumentError(
-                f"{kind.__name__}: a subclass of RankLocalStrategy runs only under the package"
-                " lightning; derive it from RankLocalMixin and the DDPStrategy of your package"
+                f"{kind.__name__}: subclasses of RankLocalStrategy only work with the `lightning`"
+                " package. Inherit from RankLocalMixin and your package's DDPStrategy instead."
             )
         kind.register(self._standalone)  # Keep isinstance(self, kind) true.
         # Merge the attributes, since the two packages may be different versions.

@@ -53,20 +53,20 @@ def check_strategy(strategy: object, local_state: RankLocalState, *, exporter: s
     )
     if not is_plain_ddp(strategy) and "SingleDeviceStrategy" not in bases:
         alternative = (
-            "Or store the parts as DTensors under ModelParallelStrategy, and read them with"
-            " collectives.nn.local_shard"
+            "Alternatively, store the per-rank weights as DTensors under ModelParallelStrategy and"
+            " read them with collectives.nn.local_shard."
         )
     elif not comes_first:
         alternative = (
-            "It takes the arguments of DDPStrategy. To keep this strategy, derive a class from it"
-            " with RankLocalMixin as its first base class"
+            "It takes the same arguments as DDPStrategy. To keep your current strategy, subclass"
+            " it with RankLocalMixin as the first base class."
         )
     else:
         return
     raise ContextError(
-        f"{local_state.operation}: {type(strategy).__name__} would wrap, save and resume the parts"
-        " as ordinary weights; pass strategy=RankLocalStrategy(), after"
-        f" `from {exporter} import RankLocalStrategy`. {alternative}"
+        f"{local_state.operation}: {type(strategy).__name__} would wrap, save and load rank-local"
+        " parameters as if they were the same on all ranks. Pass strategy=RankLocalStrategy()"
+        f" instead (`from {exporter} import RankLocalStrategy`). {alternative}"
     )
 
 

@@ -186,5 +186,5 @@ def check_lightning_version(candidate: object, adapter: str) -> None:
         if is_too_old(sys.modules.get(name)):
             version = sys.modules[name].__version__
             raise ContextError(
-                f"{adapter}: expected {name} 2.1 or newer, got {version}; upgrade {name}"
+                f"{adapter}: expected {name} 2.1 or newer, got {version}. Upgrade {name}."
             )

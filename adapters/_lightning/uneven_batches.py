@@ -108,9 +108,10 @@ class EvenBatches:
         error = rank_error(
             self._world,
             "fit",
-            'only some ranks skip this training step, because even_steps(mode="max_size") has given'
-            " them None as a batch, so a step that communicates would hang",
-            'pass mode="min_size" for the training loader',
+            'only some ranks skip this training step, because even_steps(mode="max_size") gave'
+            " them None as their batch",
+            'If the step communicates, training will hang. Pass mode="min_size" for the training'
+            " loader.",
         )
         if self._has_ddp and self._trainer.lightning_module.automatic_optimization:
             raise error
@@ -122,9 +123,10 @@ class EvenBatches:
         if self._may_warn:
             self._may_warn = False
             warnings.warn(
-                f"fit: {difference}. The Trainer will hang unless all stop after the same step, and"
-                " none communicates or saves at the end of its own epoch. A scheduler that counts"
-                f" epochs makes their weights differ. To keep the ranks together, {_HINT}",
+                f"fit: {difference}. To keep the ranks in sync and avoid a possible hang, {_HINT}."
+                " Otherwise, training will hang if the ranks stop at different steps, or if any"
+                " rank communicates or saves a checkpoint at the end of its epoch. With an"
+                " epoch-based LR scheduler, their weights will also diverge.",
                 stacklevel=1,
             )
 

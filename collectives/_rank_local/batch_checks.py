@@ -55,23 +55,30 @@ def compare_batches(
         if selection.samples == "same" and not are_equal:
             problem = f'ranks {list(by_rank)} got different first batches, but samples="same"'
             hint = (
-                "pass sampler=collectives.distributed_sampler(dataset, exchange,"
-                f" replicate={selection.axis!r}) to every DataLoader, and seed random augmentations"
-                " alike on these ranks. If all ranks of the job need the same batches,"
-                ' use_distributed_sampler=False also works. If they divide a dataset, pass "split"'
+                "Pass sampler=collectives.distributed_sampler(dataset, exchange,"
+                f" replicate={selection.axis!r}) to every DataLoader, and use the same seed for"
+                " random augmentations on these ranks. If every rank in the job needs the same"
+                " batches, use_distributed_sampler=False also works. If the ranks are meant to"
+                ' split a dataset, pass samples="split"'
             )
         elif selection.samples == "split" and are_equal and len(by_rank) == placement.num_shards:
             problem = f'ranks {list(by_rank)} got the same first batch, but samples="split"'
-            hint = "give the DataLoader a DistributedSampler, or each rank its share of a stream"
+            hint = (
+                "Give the DataLoader a DistributedSampler or, for a streaming dataset, give each"
+                " rank its own share of the stream"
+            )
         else:
             continue
-        hint += '. For anything else, pass samples="own"'
+        hint += '. For any other setup, pass samples="own".'
         error = rank_error(exchange, "rank_local", problem, hint, kind=ExchangeMismatch)
         if not is_guess:
             raise error
         if exchange.rank == 0:
-            caveat = "This is harmless if the first arguments of DDP were not just the batch"
-            warnings.warn(f"{error}. {caveat}", stacklevel=1)
+            caveat = (
+                "You can ignore this warning if the arguments to DDP's first forward pass weren't"
+                " just the batch."
+            )
+            warnings.warn(f"{error} {caveat}", stacklevel=1)
         return
 
 
@@ -93,9 +100,9 @@ def compare_evaluation_batches(batch: object, selection: Selection, exchange: Ex
     if len({value for (value,) in gathered if value}) > 1:
         warnings.warn(
             f"rank_local: ranks {list(group.ranks)} got different evaluation batches, but"
-            ' samples="same", so outputs that combine their parts are wrong. Pass'
+            ' samples="same". Any output that combines their shards will be wrong. Pass'
             " sampler=collectives.distributed_sampler(dataset, exchange,"
-            f" replicate={selection.axis!r}, shuffle=False) to this DataLoader too",
+            f" replicate={selection.axis!r}, shuffle=False) to the evaluation DataLoader as well.",
             stacklevel=1,
         )
 

@@ -125,7 +125,7 @@ def write_file(checkpoint: Checkpoint, path: Path) -> None:
     """Write a file with ``torch.save``, replacing the old one only once the new one is complete."""
     filesystem, target = url_to_fs(str(path))
     if filesystem.isdir(target):
-        raise CheckpointError(f"{_SAVE}: {path} is a directory; pass the name of a file")
+        raise CheckpointError(f"{_SAVE}: {path} is a directory. Pass a file path instead.")
     directory, _, name = target.rpartition("/")
     # Keep the checkpoint's name out of the temporary file's name, or Lightning would mistake the
     # partial file for a checkpoint.
@@ -156,8 +156,9 @@ def agree_on_path(exchange: Exchange, path: Path) -> str:
     if requested_path != plain_path and requested_filesystem.exists(requested_path):
         # Only warn, because best_model_path may be based on a per-rank metric.
         warnings.warn(
-            f"load_checkpoint: rank {exchange.rank} was given {path}, but reads its part of rank"
-            f" 0's {first}; to load a file per rank, use torch.load and load_state_dict",
+            f"load_checkpoint: rank {exchange.rank} was given {path}, but will load its shard from"
+            f" rank 0's file, {first}. To load a different file on each rank, use torch.load and"
+            " load_state_dict.",
             stacklevel=1,
         )
     return first
@@ -352,8 +353,9 @@ def select_local_checkpoint(
         if exchange.rank == 0:
             keys = sorted({key for _, rest in by_rank for key in rest})
             warnings.warn(
-                f"load_checkpoint: {keys} differed between the {len(by_rank)} ranks that saved this"
-                f" checkpoint, but this run has {exchange.size}, so all get those of rank 0",
+                f"load_checkpoint: {keys} differed across the {len(by_rank)} ranks that saved this"
+                f" checkpoint, but the world size is now {exchange.size}, so every rank will get"
+                " rank 0's values.",
                 stacklevel=1,
             )
         return local

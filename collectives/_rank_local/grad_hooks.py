@@ -365,7 +365,8 @@ def _reject_gradient(where: Ranked, name: str, _gradient: Tensor | None) -> None
         where,
         "backward",
         f"{name} was frozen when training started, so DDP does not average its gradient",
-        "unfreeze it between two runs, or leave it unfrozen and start with a learning rate of 0",
+        "Unfreeze it between training runs, or leave it unfrozen from the start with an initial"
+        " learning rate of 0.",
         kind=ContextError,
     )
 
@@ -390,9 +391,9 @@ def init_independent_replicas(
     are_equal = is_equal_across_ranks(exchange, selection.operation, checksums)
     if not are_equal and exchange.rank == 0:
         warnings.warn(
-            "independent_replicas: the replicas start from different random weights, whose average"
-            " is usually a poor model; pass init_sync=True to start from the weights of rank 0, or"
-            " init_sync=False if this is intended",
+            "independent_replicas: the replicas start from different random weights, and averaging"
+            " them usually gives a poor model. Pass init_sync=True to start from rank 0's weights,"
+            " or init_sync=False if this is intended.",
             stacklevel=1,
         )
 
@@ -402,9 +403,9 @@ def warn_if_buffers_differ(selection: Selection, exchange: Exchange) -> None:
     differing = find_differing(buffer_checksums(selection.module), exchange)
     if differing and exchange.rank == 0:
         warnings.warn(
-            f"rank_local: the buffers {abbreviate(differing)} differ between ranks, and will be"
-            " overwritten with those of rank 0; name them in rank_local too or, if they are"
-            " random, seed all ranks alike",
+            f"rank_local: the buffers {abbreviate(differing)} differ across ranks and will be"
+            " overwritten with rank 0's values. To keep each rank's values, pass these buffers to"
+            " rank_local as well. If they're randomly initialized, use the same seed on all ranks.",
             stacklevel=1,
         )
 
@@ -414,12 +415,14 @@ def warn_if_drifted(selection: Selection, exchange: Exchange) -> None:
     differing = find_differing(tensor_checksums(shared_parameters(selection.module)), exchange)
     if differing and exchange.rank == 0:
         warnings.warn(
-            f"rank_local: the shared parameters differ between ranks ({abbreviate(differing)}), and"
-            " a checkpoint keeps those of rank 0. The usual cause is torch's clip_grad_norm_, which"
-            " sees only one rank's parts; use gradient_clip_val=, clip_gradients() or"
-            " rank_local_parameters.clip_grad_norm_. In a plain loop, also wrap the model in DDP,"
-            " and pass a GradScaler to rank_local_parameters.sync_scaler. If the parameters are"
-            " meant to differ, name them in rank_local too",
+            f"rank_local: the shared parameters differ across ranks ({abbreviate(differing)}), and"
+            " checkpoints will only contain rank 0's values."
+            "\n- The usual cause is PyTorch's clip_grad_norm_, which only sees one rank's shard."
+            " Use gradient_clip_val=, clip_gradients() or rank_local_parameters.clip_grad_norm_"
+            " instead."
+            "\n- In a custom training loop, also make sure to wrap the model in DDP and to pass"
+            " any GradScaler to rank_local_parameters.sync_scaler."
+            "\n- If these parameters are meant to differ, pass them to rank_local as well.",
             stacklevel=1,
         )
 
@@ -435,11 +438,12 @@ def _warn_if_placeholder(where: Ranked, loss: Tensor) -> None:
     if not is_placeholder:
         return
     warnings.warn(
-        f"rank_local: the loss is a placeholder {at_rank(where)}, but gradients are those of the"
-        f" mean over all {where.size} ranks. If the ranks' losses add up to the whole loss, as for"
-        " stages or tiles, the gradients are too small; return exchange.all_reduce(own_loss) on all"
-        " ranks, where own_loss is zero on a rank without a loss, and is not multiplied by the"
-        " number of ranks. On a mesh with a data axis, pass the other axes as axis=. If the mean"
-        " is already the loss that you want, change nothing",
+        f"rank_local: the loss looks like a placeholder {at_rank(where)}, but gradients are"
+        f" averaged over all {where.size} ranks. If the per-rank losses are meant to be summed"
+        " (e.g. for pipeline stages or tiles), your gradients will be too small. Return"
+        " exchange.all_reduce(own_loss) on all ranks, with own_loss set to zero on ranks that"
+        " don't have a loss, and don't multiply it by the number of ranks. If your mesh has a data"
+        " axis, pass the other axes as axis=. If you do want the mean, you can ignore this"
+        " warning.",
         stacklevel=1,
     )

@@ -113,22 +113,25 @@ def rank_local(
     known: Sequence[object] = names
     if not known or not all(isinstance(name, str) for name in known):
         raise ArgumentError(
-            "rank_local: expected the names of attributes, as in rank_local(self, self.exchange,"
-            f' "expert", samples="split"), got {[type(name).__name__ for name in known]}'
+            "rank_local: expected attribute names as strings, got"
+            f" {[type(name).__name__ for name in known]}. For example, call rank_local(self,"
+            ' self.exchange, "expert", samples="split").'
         )
     if samples not in ("split", "same", "own"):
         raise ArgumentError(
-            f"rank_local: expected samples= to say which samples the ranks need, got {samples!r};"
-            ' pass "split" if they divide one dataset, as for experts, "same" if they need the same'
-            ' batches, as in tensor parallelism, or "own" for anything else, which is not checked'
+            f'rank_local: expected samples= to be "split", "same" or "own", got {samples!r}.'
+            " Choose the one that describes your data loading:"
+            '\n- "split" if the ranks split one dataset (e.g. for experts).'
+            '\n- "same" if they need the same batches (e.g. for tensor parallelism).'
+            '\n- "own" for anything else. The batches won\'t be checked.'
         )
     try:
         dims = {name: operator.index(dim) for name, dim in dict(dims or {}).items()}
     except (TypeError, ValueError):
         raise ArgumentError(
-            'rank_local: expected one dimension for each name, as in dims={"head": 0}, got'
-            f" {dims!r}; store a parameter that is tiled in several dimensions as a DTensor, and"
-            " read it with collectives.nn.local_shard instead of calling rank_local"
+            'rank_local: expected one dimension for each name, e.g. dims={"head": 0}, got'
+            f" {dims!r}. If a parameter is tiled along multiple dimensions, store it as a DTensor"
+            " and read it with collectives.nn.local_shard instead of calling rank_local."
         ) from None
     selection = Selection(module, names, axis, independent=False, samples=samples, dims=dims)
     return _mark_module(selection, exchange, init_sync=False)
@@ -199,13 +202,13 @@ def _mark_module(
     operation = selection.operation
     if not isinstance(module, nn.Module) or not isinstance(exchange, Exchange):
         raise ArgumentError(
-            f"{operation}: expected a module and an Exchange, as in {operation}(self,"
-            f" self.exchange, ...), got {type(module).__name__} and {type(exchange).__name__}"
+            f"{operation}: expected a module and an Exchange, got {type(module).__name__} and"
+            f" {type(exchange).__name__}. For example, call {operation}(self, self.exchange, ...)."
         )
     if any(isinstance(inner, DistributedDataParallel) for inner in module.modules()):
         raise ContextError(
-            f"{operation}: DDP has already overwritten the weights with those of rank 0; call"
-            f" {operation} before fabric.setup or DistributedDataParallel"
+            f"{operation}: DDP has already overwritten the weights with rank 0's values. Call"
+            f" {operation} before fabric.setup or DistributedDataParallel."
         )
     local_state = RankLocalState(selection, exchange, init_sync=init_sync)
     local_state.install()

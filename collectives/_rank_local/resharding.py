@@ -111,8 +111,14 @@ class Resharder:
         """Return a slice's size, after checking that its other dimensions match earlier slices."""
         others = shape[:dim] + shape[dim + 1 :]
         if dim >= len(shape) or other_sizes.setdefault(name, others) != others:
-            problem = f"{name} of shape {tuple(shape)} is not a slice along dim {dim}"
-            hint = "in dims=, give the only dimension in which the parts of each tensor differ"
+            problem = (
+                f"{name} has shape {tuple(shape)}, so the shards cannot be concatenated along dim"
+                f" {dim}"
+            )
+            hint = (
+                "In dims=, specify the dimension that each tensor is split along. All of its other"
+                " dimensions must match across ranks."
+            )
             raise rank_error(self._exchange, self._selection.operation, problem, hint)
         return shape[dim]
 
@@ -282,18 +288,19 @@ class Resharder:
         if is_strict and len(shard_sizes) > 1 and not self._selection.independent:
             if name not in self._dims:
                 raise self._error(
-                    f"the checkpoint has one {name}, but {len(shard_sizes)} parts of this model"
-                    " have a tensor of that name",
-                    "give each part a name of its own, or pass dims= to rank_local if the parts are"
-                    " slices. To start all parts from the same weights, use load_state_dict",
+                    f"the checkpoint has a single {name}, but {len(shard_sizes)} shards of this"
+                    " model have a tensor with that name",
+                    "Give the tensor a different name in each shard, or pass dims= to rank_local"
+                    " if the shards are slices of one larger tensor. To initialize every shard"
+                    " with the same weights, use load_state_dict.",
                 )
             dim = self._dims[name]
             total = sum(shard_sizes.values())
             if isinstance(value, Tensor) and value.dim() and not _has_size(value, dim, total):
                 raise self._error(
-                    f"{name} has the shape {tuple(value.shape)} in the checkpoint, but the slices"
-                    f" of this model add up to {total} in dim {dim}",
-                    "build slices that together cover the saved tensor",
+                    f"{name} has shape {tuple(value.shape)} in the checkpoint, but this model's"
+                    f" slices add up to {total} along dim {dim}",
+                    "Make sure the slice sizes add up to the saved tensor's size.",
                 )
         return self._take_slice(name, value)
 
@@ -320,8 +327,10 @@ class Resharder:
             problem = f"{describe_shards(name, value)}, but this run has {num_shards}"
             raise self._error(problem, BY_SHARD_HINT)
         if name not in self.shard_sizes:
-            hint = "pass the same names to rank_local"
-            raise self._error(f"{describe_shards(name, value)}, but this model shares it", hint)
+            hint = "Pass the same names to rank_local as when the checkpoint was saved."
+            raise self._error(
+                (f"{describe_shards(name, value)}, but it isn't rank-local in this model"), hint
+            )
         return value["by_shard"].get(self.placement.shard, MISSING)
 
     def _error(self, problem: str, hint: str) -> CollectivesError:
@@ -329,9 +338,11 @@ class Resharder:
 
 
 BY_SHARD_HINT = (
-    "resume on as many ranks as saved this checkpoint, or take the parts from"
-    " read_checkpoint(path). If the parts are slices, you can also get one whole model: pass"
-    " dims= to rank_local, resume on the original number of ranks, and save again"
+    "To fix this, do one of the following:"
+    "\n- Resume on the same number of ranks that saved this checkpoint."
+    "\n- Read the individual shards with read_checkpoint(path)."
+    "\n- If the shards are slices of larger tensors, merge them into one full model: pass dims= to"
+    " rank_local, resume on the original number of ranks, and save again."
 )
 
 
@@ -342,7 +353,7 @@ def is_by_shard(value: object) -> TypeGuard[dict[str, Any]]:
 
 def describe_shards(name: str, value: dict[str, Any]) -> str:
     """Return the start of an error message about a per-shard entry."""
-    return f"the checkpoint has a different {name} for each of {value['num_shards']} parts"
+    return f"the checkpoint has a different {name} for each of {value['num_shards']} shards"
 
 
 def first_replica(value: dict[str, Any]) -> Any:
@@ -351,8 +362,8 @@ def first_replica(value: dict[str, Any]) -> Any:
     The checkpoint has a separately trained model for each rank, but this process only loads one.
     """
     warnings.warn(
-        f"the checkpoint has {value['num_shards']} independent replicas, of which the first is"
-        " loaded; to choose one, load read_checkpoint(path)[rank]",
+        f"the checkpoint has {value['num_shards']} independent replicas, and only the first will"
+        " be loaded. To choose a different one, load read_checkpoint(path)[rank].",
         stacklevel=1,
     )
     return value["by_shard"].get(0, MISSING)

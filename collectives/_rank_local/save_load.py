@@ -63,7 +63,7 @@ def write_checkpoint(
     elif world.rank == 0:
         warnings.warn(
             f"save_checkpoint: the ranks were interrupted after {min(steps)} to {max(steps)}"
-            f" optimizer steps, so the parts in {path} are not all from the same step",
+            f" optimizer steps, so the shards in {path} are not all from the same step.",
             stacklevel=1,
         )
 
@@ -117,10 +117,11 @@ def match_optimizers(
             raise rank_error(
                 world,
                 "load_checkpoint",
-                "an optimizer has parameters, but gets the state of a rank that had no optimizer",
-                "give a frozen stage an optimizer with an empty group and the options of the other"
-                ' stages, as in Adam([{"params": []}], lr=lr). Then resume on as many ranks as'
-                " saved this checkpoint, and save again",
+                "this rank's optimizer has parameters, but the state being loaded was saved by a"
+                " rank that had no optimizer",
+                "Give each frozen stage an optimizer with an empty parameter group and the same"
+                ' options as the other stages, e.g. Adam([{"params": []}], lr=lr). Then resume on'
+                " the same number of ranks that saved this checkpoint, and save again.",
                 kind=CheckpointError,
             )
         return initial

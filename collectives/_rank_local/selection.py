@@ -155,15 +155,18 @@ class Selection:
             options.append(option)
             missing.difference_update(found)
         if len(set(options)) > 1:
-            problem = f"the ranks differ in axis= or samples=: [{', '.join(options)}]"
-            raise rank_error(exchange, self.operation, problem, "pass the same on all of them")
+            problem = f"axis= or samples= differs across ranks: [{', '.join(options)}]"
+            raise rank_error(
+                exchange, self.operation, problem, ("Pass the same values on every rank.")
+            )
         if missing and not self.independent:
             children = [name for name, _ in self.module.named_children()]
             raise rank_error(
                 exchange,
                 self.operation,
-                f"no rank has a local parameter or buffer under {sorted(missing)}",
-                f"use the names of named_parameters(); the submodules here are {children}",
+                f"no rank has a rank-local parameter or buffer matching {sorted(missing)}",
+                "Use names as they appear in named_parameters(). This rank's top-level submodules"
+                f" are {children}.",
             )
 
     def _check_spans_job(self, exchange: Exchange) -> None:
@@ -174,7 +177,8 @@ class Selection:
                 self.operation,
                 f"expected an Exchange over all {dist.get_world_size()} ranks, got one over"
                 f" {group.size()}",
-                "to combine parts with data parallelism, give the Exchange a Mesh, and pass axis=",
+                "To combine rank-local parameters with data parallelism, create the Exchange with"
+                " a Mesh over all ranks and pass axis=.",
             )
 
     def _names_with_tensors(self) -> list[str]:
@@ -192,7 +196,7 @@ class Selection:
         for key, x in self.tensors().items():
             if nn.parameter.is_lazy(x) or x.is_meta:
                 problem = f"{key} is lazy or on the meta device"
-                hint = "give it its values first, with a forward pass or to_empty()"
+                hint = "Materialize it first by running a forward pass or calling to_empty()."
                 raise rank_error(exchange, self.operation, problem, hint)
         for key, inner in self.module.named_modules():
             syncs_all_ranks = isinstance(inner, nn.SyncBatchNorm) and inner.process_group is None
@@ -200,12 +204,19 @@ class Selection:
                 raise rank_error(
                     exchange,
                     self.operation,
-                    f"{key} differs between ranks, but is a SyncBatchNorm over all of them",
-                    "pass sync_batchnorm=False, and convert only the shared submodules",
+                    f"{key} is rank-local, but it's a SyncBatchNorm that syncs across all ranks",
+                    "Pass sync_batchnorm=False and convert only the shared submodules to"
+                    " SyncBatchNorm.",
                 )
             if is_fsdp_or_zero_module(inner):
-                problem = "FSDP or DeepSpeed manages the model, and takes the parts for replicas"
-                hint = "use DDP, or FSDP2 with DTensor parts and collectives.nn.local_shard"
+                problem = (
+                    "the model is managed by FSDP or DeepSpeed, which would treat rank-local"
+                    " parameters as replicated"
+                )
+                hint = (
+                    "Use DDP instead. To use FSDP2, store the per-rank weights as DTensors and"
+                    " read them with collectives.nn.local_shard."
+                )
                 raise rank_error(exchange, self.operation, problem, hint, kind=ContextError)
 
     def check_ddp(self, ddp: DistributedDataParallel, exchange: Exchange) -> None:
@@ -220,10 +231,10 @@ class Selection:
             raise rank_error(
                 exchange,
                 self.operation,
-                f"DDP has overwritten {abbreviate(copied)} with the values of rank 0",
-                "mark the whole module that DDP wraps, before it does, and after compiling or"
-                " wrapping its submodules. Under Fabric, pass"
-                " strategy=RankLocalStrategy(), from adapters.fabric",
+                f"DDP overwrote {abbreviate(copied)} with rank 0's values",
+                f"Call {self.operation} on the entire module that DDP will wrap. Do this after"
+                " compiling or wrapping any submodules, but before wrapping the module in DDP."
+                " With Fabric, pass strategy=RankLocalStrategy() (from adapters.fabric).",
                 kind=ContextError,
             )
 

@@ -136,8 +136,9 @@ class RankLocalState:
         previous = earlier.selection
         if previous != self.selection:
             raise ArgumentError(
-                f"{self.operation}: the model is already marked, with {previous.names} and"
-                f" axis={previous.axis!r}, samples={previous.samples!r}; pass all names in one call"
+                f"{self.operation}: this model was already marked as rank-local with different"
+                f" arguments (names={previous.names}, axis={previous.axis!r},"
+                f" samples={previous.samples!r}). Pass all the names in a single call."
             )
         self.weights = replace(earlier.weights, exchange=self.control_exchange, is_returning=False)
         # The Exchange from the earlier rank_local call may still look up the module's shard through
@@ -161,8 +162,9 @@ class RankLocalState:
 
     def _not_set_up(self) -> ContextError:
         return ContextError(
-            f"{self.operation}: no Trainer is running this model, or it is a copy of the one that"
-            f" was set up; to train it in your own loop, call {self.operation} on it again"
+            f"{self.operation}: this model isn't set up for training, either because no Trainer is"
+            " running it or because it's a copy of the model that was set up. To train it in a"
+            f" custom loop, call {self.operation} on it again."
         )
 
     def prepare(self, *, is_final: bool = True) -> None:
@@ -219,7 +221,7 @@ class RankLocalState:
                     self.control_exchange,
                     self.operation,
                     f"{type(optimizer).__name__} needs the same parameters on all ranks",
-                    "use an optimizer that updates each parameter by itself, such as Adam",
+                    "Use an optimizer that updates each parameter independently, such as Adam.",
                     kind=ContextError,
                 )
 
@@ -263,9 +265,10 @@ class RankLocalState:
             raise rank_error(
                 self.exchange,
                 self.operation,
-                "with same_loss=True, the gradients of the parts would be"
+                "with same_loss=True, the gradients of the rank-local parameters would be"
                 f" {self._grad_hooks.placement.num_shards} times too small",
-                "remove same_loss=True and sum_gradient, and slice instead of calling split",
+                "Remove same_loss=True and any sum_gradient calls, and use plain slicing instead"
+                " of split.",
             )
 
     def check_forward(self) -> None:
@@ -290,10 +293,10 @@ def _missing_shards_error(operation: str) -> CollectivesError:
     return rank_error(
         RankAndSize(0, 1),
         operation,
-        "the model holds only one rank's part of what rank_local has spread over several ranks,"
-        " but the others are gone",
-        "to compute with all parts, save a checkpoint on all ranks, and load it into a new model"
-        " after destroy_process_group() or in a new process",
+        "this model was sharded with rank_local and contains only one rank's shard, but the other"
+        " ranks are no longer available",
+        "To run the full model, save a checkpoint on all ranks, then load it into a new model,"
+        " either in a new process or after calling destroy_process_group().",
         kind=ContextError,
     )
 
@@ -331,9 +334,10 @@ def _check_full_models(exchange: object, operation: str) -> None:
     history = getattr(exchange, _HISTORY, None)
     if history is not None and history.was_used_by_shard and not has_local_state:
         warnings.warn(  # The user copied a submodule rather than the full model.
-            f"{operation}: this Exchange was copied from a model that held only one rank's part,"
-            " and now runs on one rank. If its module holds such a part, the result is wrong; save"
-            " a checkpoint on all ranks, and load it into a new model",
+            f"{operation}: this Exchange was copied from a model that contained only one rank's"
+            " shard, and is now running on a single rank. If the module that uses it is sharded,"
+            " the result will be wrong. Save a checkpoint on all ranks and load it into a new"
+            " model.",
             stacklevel=1,
         )
 

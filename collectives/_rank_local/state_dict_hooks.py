@@ -101,11 +101,11 @@ class WeightsState:
         raise rank_error(
             self.exchange,
             self.selection.operation,
-            f"the weights are part {shard_id[0]} of {shard_id[1]} of a model, but this rank needs"
-            f" part {placement.shard} of {placement.num_shards}",
-            "save on all ranks with the Trainer, fabric.save or rank_local_parameters.save, and"
-            " load that file into a new model. To load these weights anyway, pass dict(state_dict)"
-            " to load_state_dict",
+            f"the weights belong to shard {shard_id[0]} of {shard_id[1]}, but this rank needs"
+            f" shard {placement.shard} of {placement.num_shards}",
+            "Save a checkpoint on all ranks with the Trainer, fabric.save or"
+            " rank_local_parameters.save, then load that file into a new model. To load these"
+            " weights anyway, pass dict(state_dict) to load_state_dict.",
             kind=CheckpointError,
         )
 
@@ -122,8 +122,8 @@ class WeightsState:
             self.all_shards = {}
             self.selection.module.load_state_dict(local[""], strict=False)
         elif self.all_shards and not self.selection.independent:
-            problem = "after ddp_spawn, the main process cannot run the model by itself"
-            hint = "save a checkpoint, and load it into a new model"
+            problem = "after ddp_spawn, the main process cannot run the sharded model on its own"
+            hint = "Save a checkpoint and load it into a new model."
             raise rank_error(
                 self.exchange, self.selection.operation, problem, hint, kind=CheckpointError
             )
@@ -241,7 +241,7 @@ class WeightsState:
             return value["by_shard"][shard]
         if self.selection.independent:
             return first_replica(value)
-        raise CheckpointError(f"load_state_dict: {describe_shards(key, value)}; {BY_SHARD_HINT}")
+        raise CheckpointError(f"load_state_dict: {describe_shards(key, value)}. {BY_SHARD_HINT}")
 
     def _keep_all_shards(self, full: StateDict, prefix: str) -> StateDict:
         """Set aside the entries that don't fit in the module, and return shard 0's entries.

@@ -137,13 +137,13 @@ def check_pipeline(rank: int, device: str) -> None:
         assert_close(weights, stages[rank : rank + 1].state_dict())
 
 
-@pytest.mark.filterwarnings("ignore:.*the loss is a placeholder")
+@pytest.mark.filterwarnings("ignore:.*the loss looks like a placeholder")
 @pytest.mark.ranks(4, timeout=100)
 def test_pipeline_with_stages_that_train_nothing(rank: int) -> None:
     check_pipeline(rank, "cpu")
 
 
-@pytest.mark.filterwarnings("ignore:.*the loss is a placeholder")
+@pytest.mark.filterwarnings("ignore:.*the loss looks like a placeholder")
 @accelerator.ranks(4)
 def test_pipeline_with_stages_that_train_nothing_on_the_accelerator(rank: int) -> None:
     check_pipeline(rank, "gpu")

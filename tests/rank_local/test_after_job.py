@@ -38,7 +38,7 @@ from tests.support.rank_local_jobs import (
 pytestmark = pytest.mark.filterwarnings("ignore:::lightning")
 
 X = random(0, 4, 3)
-MESSAGE = r"only one rank's part .*\(rank 0 of 1\); .* save a checkpoint on all ranks, and load it"
+MESSAGE = r"only one rank's shard.*\(rank 0 of 1\)\. .* save a checkpoint on all ranks, then load"
 is_refused = partial(pytest.raises, ContextError, match=MESSAGE)
 
 
@@ -132,13 +132,15 @@ def test_shard_is_rejected_after_fit_and_the_checkpoint_runs(rank: int, tmp_path
         compiled(X)
     with pytest.raises(Exception, match=MESSAGE):
         torch.export.export(model, (X,), strict=True)
-    with pytest.raises(CheckpointError, match="of 2 of a model, but this rank needs part 0 of 1"):
+    with pytest.raises(CheckpointError, match="of 2, but this rank needs shard 0 of 1"):
         pl.Trainer(accelerator="cpu", devices=1, barebones=True).predict(model, loader(0))
     restored = copy.deepcopy(model)  # This is how a loop usually returns to its best weights.
     restored.load_state_dict({name: x.clone() for name, x in model.state_dict().items()})
     with is_refused():
         restored(X)
-    with pytest.warns(UserWarning, match="copied from a model that held only one rank's part"):
+    with pytest.warns(
+        UserWarning, match="copied from a model that contained only one rank's shard"
+    ):
         pickle.loads(pickle.dumps(model.mixture))(X)
     model.trunk(X)
     model.mixture.experts[str(rank)](X)

@@ -251,9 +251,9 @@ def test_samples_is_required_and_equal_on_all_ranks() -> None:
         exchange = Exchange(Ring, adapter)
         wrong: Any
         for wrong in ({}, {"samples": "all"}):
-            with pytest.raises(ArgumentError, match=r'"split" if .* "same" if .* or "own"'):
+            with pytest.raises(ArgumentError, match=r'(?s)"split" if .* "same" if .* "own" for'):
                 rank_local(linear(0), exchange, "bias", **wrong)
-        with pytest.raises(ArgumentError, match="the ranks differ in axis= or samples="):
+        with pytest.raises(ArgumentError, match="axis= or samples= differs across ranks"):
             rank_local(linear(0), exchange, "bias", samples="same" if exchange.rank else "own")
 
     simulate(2, program)

@@ -386,10 +386,14 @@ def test_load_from_checkpoint_does_not_mistake_a_shard_for_the_full_model(
     dist.barrier()
     dist.destroy_process_group()
 
-    with pytest.warns(UserWarning, match="2 independent replicas, of which the first is loaded"):
+    with pytest.warns(
+        UserWarning, match="2 independent replicas, and only the first will be loaded"
+    ):
         replica = load("gossip")
     assert_same(replica, Reference(JOBS["gossip"], 2).fit().state(0))
-    with pytest.raises(CheckpointError, match=r"a different expert\.0\.weight for each of 2 parts"):
+    with pytest.raises(
+        CheckpointError, match=r"a different expert\.0\.weight for each of 2 shards"
+    ):
         load("experts")
     unmarked = Module(EXPERTS, marked=False, shard=(1, 2))
     with pytest.raises(RuntimeError, match=r"expected torch\.Tensor"):
@@ -424,17 +428,22 @@ SLICED: Any = {"dims": {"bias": 0}}
 @pytest.mark.parametrize(
     ("saved", "size", "loading", "message"),
     [
-        ({}, 3, {}, "a different bias for each of 2 parts, but this run has 3"),
-        ({}, 1, {}, "a different bias for each of 2 parts, but this run has 1"),
-        ({}, 2, {"name": "weight", "dims": {"weight": 0}}, "add up to 2 in dim 0"),
+        ({}, 3, {}, "a different bias for each of 2 shards, but this run has 3"),
+        ({}, 1, {}, "a different bias for each of 2 shards, but this run has 1"),
+        ({}, 2, {"name": "weight", "dims": {"weight": 0}}, "add up to 2 along dim 0"),
         (
             {"name": "*"},
             2,
             {},
-            "a different weight for each of 2 parts, but this model shares",
+            "a different weight for each of 2 shards, but it isn't rank-local",
         ),
-        (SLICED, 3, SLICED, r"bias has the shape \(2,\) in the checkpoint, .* add up to 3"),
-        (SLICED, 2, {"rows": 2}, "the checkpoint has one bias, but 2 parts of this model have"),
+        (SLICED, 3, SLICED, r"bias has shape \(2,\) in the checkpoint, .* add up to 3"),
+        (
+            SLICED,
+            2,
+            {"rows": 2},
+            "the checkpoint has a single bias, but 2 shards of this model have",
+        ),
     ],
 )
 def test_checkpoints_that_do_not_fit_raise_on_all_ranks(
@@ -468,7 +477,10 @@ def test_a_missing_expert_is_named(rank: int, tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     ("dims", "message"),
-    [({"bias": 1}, "is not a slice along dim 1"), ({"weight": 0}, r"local .* under \['weight'\]")],
+    [
+        ({"bias": 1}, "cannot be concatenated along dim 1"),
+        ({"weight": 0}, r"local .* matching \['weight'\]"),
+    ],
 )
 def test_wrong_dims_are_rejected_before_training(dims: dict[str, int], message: str) -> None:
     with pytest.raises(ArgumentError, match=message):
@@ -512,7 +524,7 @@ def test_other_state_of_other_ranks_warns(tmp_path: Path) -> None:
         )
 
     simulate(2, program, 3)
-    with pytest.warns(UserWarning, match=r"\['seed'\] differed between the 2 ranks"):
+    with pytest.warns(UserWarning, match=r"\['seed'\] differed across the 2 ranks"):
         assert simulate(3, program, 2) == [{"seed": 0, "step": 1}] * 3
 
 
@@ -769,7 +781,7 @@ def test_replicas_resume_only_on_as_many_ranks(tmp_path: Path) -> None:
         action(tmp_path / "last.ckpt", {"model": model})
 
     simulate(2, program)
-    with pytest.raises(CheckpointError, match="each of 2 parts, but this run has 3"):
+    with pytest.raises(CheckpointError, match="each of 2 shards, but this run has 3"):
         simulate(3, program)
 
 
@@ -934,7 +946,7 @@ def test_file_that_a_rank_names_is_not_ignored_silently(tmp_path: Path) -> None:
         model.load_state_dict(torch.load(path)["model"])
         assert model.weight.item() == exchange.rank
 
-    with pytest.warns(UserWarning, match=r"rank 1 was given .*1\.pt, but reads"):
+    with pytest.warns(UserWarning, match=r"rank 1 was given .*1\.pt, but will load"):
         simulate(2, program)
 
 
@@ -955,7 +967,7 @@ def test_a_shard_is_not_saved_as_the_full_model_after_the_job(tmp_path: Path) ->
     model, local_params = marked_layer(RawDDPAdapter())
     dist.barrier()
     dist.destroy_process_group()
-    with pytest.raises(CheckpointError, match="of 2 of a model, but this rank needs part 0 of 1"):
+    with pytest.raises(CheckpointError, match="of 2, but this rank needs shard 0 of 1"):
         local_params.save(tmp_path / "last.ckpt", {"model": model})
 
 

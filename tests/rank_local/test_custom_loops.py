@@ -216,14 +216,14 @@ def test_rejections_under_fabric(rank: int) -> None:
     x = batches(rank)[0]
     fabric, model = launch(EXPERTS)
     wrapped = fabric.setup(model)
-    with pytest.raises(ContextError, match=r"call rank_local before fabric\.setup"):
+    with pytest.raises(ContextError, match=r"Call rank_local before fabric\.setup"):
         rank_local(wrapped, model.exchange, "expert", samples="own")
     rank_local(model, model.exchange, "expert", samples="own")
-    with pytest.raises(ContextError, match=r"DDP has overwritten expert\.0\.weight"):
+    with pytest.raises(ContextError, match=r"DDP overwrote expert\.0\.weight"):
         wrapped(x)
     fabric = make_runtime("Fabric")
     fabric.launch()
-    with pytest.raises(ContextError, match="Under Fabric, pass strategy=RankLocalStrategy"):
+    with pytest.raises(ContextError, match="With Fabric, pass strategy=RankLocalStrategy"):
         fabric.setup(Module(EXPERTS, shard=(rank, 2))).training_step(x)
     fabric, model = launch(JOBS["gossip"])
     with pytest.raises(ArgumentError, match="call independent_replicas"):
@@ -251,9 +251,9 @@ def test_rejections_with_plain_ddp(rank: int) -> None:
     wrapped = DistributedDataParallel(Net(EXPERTS, exchange))
     rank_local(wrapped.module, exchange, "expert", samples="own")
     for late in (wrapped, torch.compile(wrapped, backend="eager")):
-        with pytest.raises(Exception, match="DDP has overwritten"):
+        with pytest.raises(Exception, match="DDP overwrote"):
             late(x)
-    with pytest.raises(ContextError, match="mark the whole module that DDP wraps"):
+    with pytest.raises(ContextError, match="Call rank_local on the entire module that DDP"):
         DistributedDataParallel(nn.Sequential(marked()))(x)
     with pytest.raises(ContextError, match="call rank_local on it again"):
         copy.deepcopy(marked())(x)
@@ -262,9 +262,9 @@ def test_rejections_with_plain_ddp(rank: int) -> None:
             rank_local(unready, exchange, "bias", samples="own")
     sharded = marked()
     fully_shard(sharded)
-    with pytest.raises(ContextError, match="FSDP or DeepSpeed manages the model"):
+    with pytest.raises(ContextError, match="the model is managed by FSDP or DeepSpeed"):
         sharded(x)
-    with pytest.raises(ArgumentError, match="expected the names of attributes"):
+    with pytest.raises(ArgumentError, match="expected attribute names"):
         rank_local(linear(0), exchange, linear(0), samples="own")  # type: ignore[arg-type]
 
 
@@ -298,7 +298,7 @@ def test_state_dict_of_rank_0_is_rejected_on_other_ranks(rank: int, tmp_path: Pa
         torch.save(model.state_dict(), tmp_path / "model.pt")
     dist.barrier()
     state_dict = torch.load(tmp_path / "model.pt", weights_only=True)
-    with pytest.raises(CheckpointError, match="part 0 of 2") if rank else nullcontext():
+    with pytest.raises(CheckpointError, match="shard 0 of 2") if rank else nullcontext():
         model.load_state_dict(state_dict)
 
 
@@ -444,7 +444,7 @@ def test_shard_stays_local_inside_a_later_wrapper(compiles: bool, rank: int) -> 
 
     exchange = Exchange(Ring, RawDDPAdapter())
     x = torch.ones(3).double()
-    with pytest.raises(ContextError, match=r"DDP has overwritten .* after compiling"):
+    with pytest.raises(ContextError, match=r"DDP overwrote .* after compiling"):
         DistributedDataParallel(build())(x)
     model = build()
     rank_local(model, exchange, "0.1", samples="own")

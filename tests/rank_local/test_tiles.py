@@ -186,7 +186,7 @@ def test_summed_loss_of_tiles_matches_single_process(replicas: int) -> None:
         (((speed[1:] + speed[:-1]) * (1 + replica)).square().sum() / replicas).backward()
     assert speed.grad is not None
     expected = list(speed.grad) * replicas
-    with pytest.warns(UserWarning, match=r"all_reduce\(own_loss\).*not multiplied.*change nothing"):
+    with pytest.warns(UserWarning, match=r"all_reduce\(own_loss\).*don't multiply.*can ignore"):
         assert_same(simulate(3 * replicas, program, False), expected)
     assert_same(simulate(3 * replicas, program, True), expected)
 
@@ -236,7 +236,7 @@ class OneDevice(RankLocalMixin, SingleDeviceStrategy):
 
 @pytest.mark.slow
 @pytest.mark.ranks(2, timeout=100)
-@pytest.mark.filterwarnings("ignore:load_checkpoint.*differed between")
+@pytest.mark.filterwarnings("ignore:load_checkpoint.*differed across")
 def test_frozen_stage_resumes_on_other_ranks_with_an_empty_group(rank: int, tmp_path: Path) -> None:
     def save(name: str, epochs: int, start: Path | None = None) -> None:
         trainer = make_trainer(max_epochs=epochs)
@@ -256,7 +256,7 @@ def test_frozen_stage_resumes_on_other_ranks_with_an_empty_group(rank: int, tmp_
     save("converted", 3, tmp_path / "none")
     torch.distributed.barrier()
     torch.distributed.destroy_process_group()
-    with pytest.raises(CheckpointError, match=r"had no optimizer.*an empty group"):
+    with pytest.raises(CheckpointError, match=r"had no optimizer.*an empty parameter group"):
         finish_alone(tmp_path / "none")
     for name in ("empty", "converted"):
         assert_same(finish_alone(tmp_path / name), finish_alone(None))

@@ -225,7 +225,7 @@ def test_weight_averaging_rejects_rank_local_parameters_that_are_built_in_setup(
     rank: int, averager: str
 ) -> None:
     trainer = make_trainer(callbacks=[AVERAGERS[averager]()])
-    with pytest.raises(ContextError, match="has copied the model before all its parts were built"):
+    with pytest.raises(ContextError, match="copied the model before all of its rank-local modules"):
         trainer.fit(BuiltInSetup(JOBS["classes"]), loader(rank))
 
 
@@ -522,7 +522,7 @@ def test_tensors_that_differ_but_are_not_named_warn(rank: int) -> None:
     module.teacher = linear(0).requires_grad_(False)
     with library_warnings() as messages:
         make_trainer().fit(module, loader(rank))
-    expected = ["the buffers classes differ", "differ between ranks (teacher.bias)"][: 2 - 2 * rank]
+    expected = ["the buffers classes differ", "differ across ranks (teacher.bias)"][: 2 - 2 * rank]
     assert all(text in message for text, message in zip(expected, messages, strict=True))
 
 
@@ -623,7 +623,7 @@ def test_clipping_by_one_ranks_norm_warns(rank: int) -> None:
         make_trainer(max_epochs=3).fit(Clipping(EXPERTS), loader(rank))
     # One comes early, and one at the end.
     assert len(messages) == (2 if rank == 0 else 0)
-    assert all("shared parameters differ between ranks" in message for message in messages)
+    assert all("shared parameters differ across ranks" in message for message in messages)
 
 
 @pytest.mark.slow
@@ -660,7 +660,7 @@ def test_initial_weights_of_replicas(rank: int, tmp_path: Path) -> None:
         trainer, bias = start(None)
     assert_same(bias, linear(rank).bias)
     assert len(messages) == (rank == 0)
-    assert all("pass init_sync=True" in message for message in messages)
+    assert all("Pass init_sync=True" in message for message in messages)
     trainer.save_checkpoint(tmp_path / "start.ckpt")
     assert_same(start(False)[1], linear(rank).bias)
     assert_same(start(True)[1], linear(0).bias)
@@ -686,13 +686,13 @@ def test_rejections(rank: int) -> None:
         def on_fit_start(self) -> None:
             rank_local(self, self.exchange, "expert", samples="split")
 
-    with pytest.raises(ContextError, match="call rank_local in __init__ or setup"):
+    with pytest.raises(ContextError, match="Call rank_local in __init__ or setup"):
         fit(Late(EXPERTS, marked=False))
     module = Module(EXPERTS, marked=False)
     rank_local(module, module.exchange, "exprt", samples="split")
-    with pytest.raises(ArgumentError, match=r"under \['exprt'\].*\['expert', 'trunk'\]"):
+    with pytest.raises(ArgumentError, match=r"matching \['exprt'\].*\['expert', 'trunk'\]"):
         fit(module)
-    with pytest.raises(ArgumentError, match="pass all names in one call"):
+    with pytest.raises(ArgumentError, match="Pass all the names in a single call"):
         rank_local(module, module.exchange, "expert", samples="split")
     module = Module(EXPERTS, shard=(rank, 2))
     module.add_module(f"forgotten{rank}", linear(0))
@@ -700,9 +700,9 @@ def test_rejections(rank: int) -> None:
         ExchangeMismatch, match=r"only some ranks have forgotten0\.bias of shape \(3,\)"
     ):
         fit(module)
-    with pytest.raises(ArgumentError, match=r'by its path, such as "model\.expert"'):
+    with pytest.raises(ArgumentError, match=r'by its path, e\.g\. "model\.expert"'):
         rank_local(module.get_submodule("trunk"), module.exchange, "bias", samples="split")
-    with pytest.raises(ContextError, match=r"use LightningAdapter\(self\)"):
+    with pytest.raises(ContextError, match=r"Use LightningAdapter\(self\)"):
         rank_local(pl.LightningModule(), Exchange(Ring, RawDDPAdapter()), "expert", samples="split")
     with pytest.raises(ArgumentError, match="sync_batchnorm=False"):
         fit(Module(EXPERTS), sync_batchnorm=True)
@@ -751,9 +751,9 @@ def check_main_process(start_method: Any, job: Experts, shard: Any, folder: Path
         results.append(trainer.test(Spawned(job, shard=shard), ckpt_path="best"))
         results.append(make().test(Spawned(job, shard=shard), ckpt_path=path))
     if start_method == "fork" and shard is not None:
-        with pytest.raises(Exception, match="each of 2 parts, but this run has 3"):
+        with pytest.raises(Exception, match="each of 2 shards, but this run has 3"):
             make(3).test(module)
-        with pytest.raises(Exception, match="cannot run the model by itself"):
+        with pytest.raises(Exception, match="cannot run the sharded model on its own"):
             make(1).test(module)
         results.append(make().test(module))
         with torch.no_grad():
@@ -826,7 +826,7 @@ def test_trained_module_may_teach_another_but_not_be_inside_it() -> None:
     student = Student()
     trainer.test(student, [[0]])
     student.teacher = teacher
-    with pytest.raises(ContextError, match="mark the outer LightningModule instead"):
+    with pytest.raises(ContextError, match="on the outer LightningModule instead"):
         trainer.test(student, [[0]])
 
 
@@ -843,7 +843,7 @@ def test_forked_ranks_reject_rank_local_unless_the_main_process_called_it() -> N
         strategy=RankLocalStrategy(start_method="fork"),
         barebones=True,
     )
-    with pytest.raises(Exception, match="call rank_local in __init__, even if setup creates"):
+    with pytest.raises(Exception, match="Call rank_local in __init__, even if you create"):
         trainer.fit(Late(EXPERTS, marked=False))
 
 

@@ -164,7 +164,7 @@ def test_job_that_a_task_submits_is_a_single_process(cluster: Cluster) -> None:
 def test_too_few_tasks_cause_one_warning(cluster: Cluster) -> None:
     cluster.write("train.py", LIGHTNING)
     output = cluster.run("srun --ntasks=1 python train.py")
-    assert output.count("expects 2 ranks, but SLURM has started only 1") == 1, output
+    assert output.count("expects 2 ranks, but SLURM started only 1") == 1, output
     with pytest.raises(AssertionError):  # The tests of healthy jobs would notice this warning.
         assert_no_library_warning(output)
     assert " 4/4 " in output  # The progress bar shows half of the eight batches.

@@ -37,7 +37,7 @@ def test_rank_local_is_rejected_under_a_multi_process_accelerator(rank: int) -> 
 
     accelerator = accelerate.Accelerator(cpu=True)
     rank_local_model(RawDDPAdapter(alone=True))
-    with pytest.raises(ContextError, match="rank_local: this job has an Accelerator"):
+    with pytest.raises(ContextError, match="rank_local: this job uses an Accelerator"):
         rank_local_model(RawDDPAdapter())
     with pytest.raises(ContextError, match="rank_local: HFTrainerAdapter does not accept"):
         rank_local_model(HFTrainerAdapter(accelerator))
@@ -49,7 +49,7 @@ def test_the_documented_limit_of_safetensors() -> None:
     def program(adapter: Adapter) -> float:
         model = rank_local_model(adapter)
         if adapter.rank == 1:
-            with pytest.raises(CheckpointError, match="the weights are part 0 of 2"):
+            with pytest.raises(CheckpointError, match="the weights belong to shard 0 of 2"):
                 model.load_state_dict(first)
         model.load_state_dict(safetensors.load(safetensors.save(first)))
         return model.weight.item()
