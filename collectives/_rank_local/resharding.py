@@ -329,7 +329,7 @@ class Resharder:
         if name not in self.shard_sizes:
             hint = "Pass the same names to rank_local as when the checkpoint was saved."
             raise self._error(
-                (f"{describe_shards(name, value)}, but it isn't rank-local in this model"), hint
+                f"{describe_shards(name, value)}, but it isn't rank-local in this model", hint
             )
         return value["by_shard"].get(self.placement.shard, MISSING)
 

@@ -157,7 +157,7 @@ class Selection:
         if len(set(options)) > 1:
             problem = f"axis= or samples= differs across ranks: [{', '.join(options)}]"
             raise rank_error(
-                exchange, self.operation, problem, ("Pass the same values on every rank.")
+                exchange, self.operation, problem, "Pass the same values on every rank."
             )
         if missing and not self.independent:
             children = [name for name, _ in self.module.named_children()]

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 _HINT = (
     "Launch the script with torchrun or accelerate. If you aren't using GPUs, also pass"
-    " use_cpu=True to the training arguments, or cpu=True to the Accelerator"
+    " use_cpu=True to the training arguments, or cpu=True to the Accelerator."
 )
 
 

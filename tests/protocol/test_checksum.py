@@ -159,6 +159,8 @@ def test_fix_for_chunks_that_differ_along_dim(wrong_sizes: list[int]) -> None:
         x = whole[: sum(sizes)].tensor_split(2, dim=1)[adapter.rank]
         return functional.all_to_all(x, dim=0, cat_dim=1, sizes=sizes)
 
-    with pytest.raises(ExchangeMismatch, match="If cat_dim is different from dim, pass the same sizes="):
+    with pytest.raises(
+        ExchangeMismatch, match="If cat_dim is different from dim, pass the same sizes="
+    ):
         simulate(2, program, wrong_sizes)
     assert_close(simulate(2, program, [1, 2]), whole.split([1, 2]))
