@@ -127,7 +127,7 @@ def test_breaking_out_on_one_rank_raises(sized: bool) -> None:
         with pytest.raises(ExchangeMismatch):
             exchange.shift(torch.ones(1))  # Only its step differs from the exchanges in the loop.
 
-    with pytest.raises(ExchangeMismatch, match=r"(?s)iteration 2.*even_steps loop, .*same step"):
+    with pytest.raises(ExchangeMismatch, match=r"(?s)iteration 2.*even_steps loop\b.*same step"):
         simulate(3, program)
 
 

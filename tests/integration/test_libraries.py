@@ -52,7 +52,7 @@ def test_non_tensor_entries_are_sent_in_a_dict(size: int, case: str, container: 
                 operation(batch)
         plain = batch.to_dict()
         if case == "array":
-            with pytest.raises(ArgumentError, match=r"got ndarray .* a list"):
+            with pytest.raises(ArgumentError, match=r"got ndarray .*Convert it to a tensor, list"):
                 exchange.shift(plain)
             plain["extra"] = plain["extra"].tolist()
         received = container(**exchange.shift(plain), batch_size=[2])
@@ -141,7 +141,7 @@ def test_conversion_of_configurations(size: int) -> None:
         args = Namespace(seed=exchange.rank, layers=[1, 2])
         config = omegaconf.create({"seed": exchange.rank, "layers": [1, "${seed}"]})
         for rejected in (args, config):
-            with pytest.raises(ArgumentError, match="a dict"):
+            with pytest.raises(ArgumentError, match="Convert it to a tensor, list or dict"):
                 exchange.broadcast(rejected, 0)
         assert Namespace(**exchange.broadcast(vars(args), 0)) == Namespace(seed=0, layers=[1, 2])
         plain = exchange.broadcast(omegaconf.to_container(config, resolve=True), 0)
