@@ -21,9 +21,9 @@ class Limit(NamedTuple):
     syncs: int = 0
 
 
-# The highest counts that any rank may reach, on every supported version of torch. The names are
-# those of benchmarks/suites/host_jobs.py. When a change lowers a count, lower its limit too, and
-# run `make bench ARGS=host`.
+# Per-rank upper limits, which apply to every supported PyTorch version. The keys match the job
+# names in benchmarks/suites/host_jobs.py. If your change reduces a count, lower its limit and run
+# `make bench ARGS=host`.
 LIMITS = {
     "exchange": Limit(kernels=0, nccl_calls=1),
     "exchange_backward": Limit(kernels=1, nccl_calls=2),

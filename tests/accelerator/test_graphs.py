@@ -160,7 +160,7 @@ def test_inductor_keeps_verified_exchanges_out_of_its_graphs(
 @pytest.mark.slow
 @accelerator.ranks(1, 2)
 def test_verified_exchanges_are_rejected(rank: int, world_size: int) -> None:
-    """A refused call posts nothing, so it does not matter that only one rank makes it."""
+    """A rejected call doesn't post anything, so it's safe to make it on just one rank."""
     ring = Exchange(Ring, RawDDPAdapter())
     use_side_stream()
     x = example(rank, world_size).to(ring.device)

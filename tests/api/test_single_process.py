@@ -146,7 +146,7 @@ def test_trace_applies_to_other_values_and_lengths(name: str) -> None:
     weight = nn.Parameter(torch.ones(()))  # The check of a trace repeats it under no_grad.
     model.weight = weight
     traced = torch.jit.trace(model, example(0, 2))
-    torch.jit.save(traced, io.BytesIO())  # This refuses calls of Python.
+    torch.jit.save(traced, io.BytesIO())  # Saving fails if the trace calls into Python.
     x = example(1, 3)
     torch.testing.assert_close(traced(x), OPERATIONS[name].reference([x], 0))
 

@@ -189,7 +189,7 @@ def leave_by_next(steps: Iterable[int], stop: int, call: Callable[[], object]) -
 def test_exiting_the_loop_before_an_exchange_raises_by_the_next_step(
     size: int, stop: int, leave: Callable[..., None], sized: bool
 ) -> None:
-    """The first call after leaving may meet an equal call of the same iteration, but no other."""
+    """The first call after the loop can only match an identical call from the same iteration."""
     completed = [0] * size
 
     def program(adapter: Adapter, leaving: list[int]) -> None:
@@ -251,7 +251,7 @@ def test_exiting_an_outer_loop_raises_after_all_ranks_exited_an_inner_one(rank: 
                 break
             exchange.shift(torch.ones(1))
         if rank == 1:
-            exchange.shift(torch.ones(1))  # This meets the call inside the outer loop.
+            exchange.shift(torch.ones(1))  # Matches the peers' call inside the outer loop.
         exchange.shift(torch.ones(1))
 
     with pytest.raises((ExchangeMismatch, PeerLost), match="even_steps iteration 0"):

@@ -693,7 +693,7 @@ def test_fabric() -> None:
     for wrapped in (loader, loader, even, even_steps(loader, exchange)):
         expect(evaluate(wrapped, exchange), range(7))
 
-    # Fabric reshuffles for each pass, so even the first pass is refused.
+    # Fabric reshuffles on every pass, so even the first pass is rejected.
     shuffled = DataLoader(samples(7), batch_size=2, shuffle=True)
     loader = fabric.setup_dataloaders(shuffled)
     even = fabric.setup_dataloaders(even_steps(shuffled, exchange))

@@ -39,7 +39,7 @@ def no_garbage_collection() -> Iterator[None]:
 
 
 def count_lines(batches: list[Tensor], exchange: Exchange, dst: int | None) -> int:
-    """Count the calls and lines that the package runs. Calls alone would miss a plain loop."""
+    """Count the package's calls and executed lines. Counting only calls would miss simple loops."""
     (package,) = collectives._data.__path__
     events = []
 

@@ -1,4 +1,4 @@
-"""Tests for ``gather_samples`` with ``ids=``, and that ``loader=`` agrees or is refused."""
+"""Tests for ``gather_samples`` with ``ids=``. ``loader=`` must either match it or be rejected."""
 
 from __future__ import annotations
 

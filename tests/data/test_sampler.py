@@ -178,11 +178,11 @@ def test_fixes_for_different_random_crops_work(world_size: int) -> None:
     crops = module.exchange.all_gather(torch.cat(module.crops), axis=0)
     assert [len(column.unique()) for column in crops.T] == [8] * 3
 
-    class Refused(Augmented):
+    class Rejected(Augmented):
         def training_step(self, batch: torch.Tensor) -> torch.Tensor:
             with pytest.raises(ExchangeMismatch, match=r"\(sampler.rank\).*remove workers=True"):
                 super().training_step(batch)
             return self.weight.square()
 
     seed_everything(0, workers=True)
-    make_trainer(world_size, max_steps=1).fit(Refused(mesh, 1, generator=True))
+    make_trainer(world_size, max_steps=1).fit(Rejected(mesh, 1, generator=True))

@@ -1,4 +1,4 @@
-"""A plan that does not fit its tensors is refused before anything is sent."""
+"""A plan that doesn't match its tensors is rejected before anything is sent."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def faulty_shift(ring: Exchange, x: Tensor, fault: str, as_pytree: bool) -> list
     source = (ring.rank - 1) % ring.size
     nobody = -1 if fault == "source" else None
     plan = Plan("faulty", (Transfer(destination),), (Transfer(source), Transfer(nobody)))
-    tree = (x, "a value, which travels first") if as_pytree else x
+    tree = (x, "a value, which is sent first") if as_pytree else x
     inputs = [tree, tree] if fault == "inputs" else [tree]
     templates = None if fault in ("inputs", "templates") else [tree, tree]
     received = send_trees(ring, plan, inputs, default_like=templates)

@@ -47,8 +47,8 @@ def print_report(faults: list[Fault], transports: list[str], *, quick: bool) -> 
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.faults", description=__doc__)
-    parser.add_argument("words", nargs="*", help="select faults by parts of their names")
-    parser.add_argument("--quick", action="store_true", help="check as pytest does")
+    parser.add_argument("words", nargs="*", help="run faults whose names contain any of these")
+    parser.add_argument("--quick", action="store_true", help="use the same checks as pytest")
     parser.add_argument("--pytest", action="store_true", help=argparse.SUPPRESS)
     options = parser.parse_args()
     thresholds.apply_if_active()

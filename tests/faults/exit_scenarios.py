@@ -1,14 +1,14 @@
-"""The ways in which a job can end, each beside the same job in plain torch.
+"""The different ways a job can end, each compared with the same job in plain PyTorch.
 
-Three ranks make their last call. One of them is late: it goes on working, and saves a file. Either
-that rank or an early rank then exits in one of six ways, and the other two ranks return.
+Three ranks make their last call. One of them is late: it keeps working and then saves a file.
+Either that rank or an early rank then exits in one of six ways, and the other two ranks return.
 
-The late rank must save its file. Each rank must also have the outcome that it has in plain torch,
-except that the end of the adapter's block raises if a crash or an exception has ended a peer.
-Unless the store ends in the middle of a request, a healthy rank logs no stack trace.
+The late rank must save its file. Each rank must also have the same outcome as in plain PyTorch,
+except that exiting the adapter's ``with`` block raises an error if a peer crashed or died from an
+exception. Healthy ranks must not log a stack trace, unless the store shuts down mid-request.
 
-torchrun is imitated by a store in another process. The real torchrun also kills all ranks once a
-rank fails, which ``tests/engine/test_end_of_job.py`` covers.
+We simulate torchrun by running the store in a separate process. The real torchrun also kills all
+ranks as soon as one fails, which is covered by ``tests/engine/test_end_of_job.py``.
 """
 
 from __future__ import annotations
@@ -54,11 +54,11 @@ class ExitScenario:
     """One row of the table.
 
     Args:
-        form: Whether the job uses this library, and ``with RawDDPAdapter()``.
+        form: Whether the job uses this library, and whether it uses ``with RawDDPAdapter()``.
         has_torchrun: Whether the store outlives rank 0.
-        has_subgroup: Whether ranks 1 and 2 also communicate in a group of their own.
+        has_subgroup: Whether ranks 1 and 2 also communicate in a separate group.
         late: The rank that is late.
-        is_very_late: Whether that rank works until the others are gone, and so beyond any timeout.
+        is_very_late: Whether the late rank keeps working until the others exit, past any timeout.
         exiting_rank: The rank that exits in the given way.
         way: A key of ``WAYS``.
     """

@@ -1,4 +1,4 @@
-"""The gate's sample for an ordinary user proves something only if the conditions hold."""
+"""The pre-merge run as an unprivileged user is only meaningful if its restrictions take effect."""
 
 from __future__ import annotations
 

@@ -102,7 +102,7 @@ class Job:
             progress.latest = Label(1, Description("shift"), "train.py:1", {})
 
     def block(self, rank: int, peer: int, **fields: Any) -> None:
-        """Let ``rank`` wait for the envelope of ``peer``, which has got that of ``rank``."""
+        """Make ``rank`` wait for ``peer``'s envelope after ``peer`` has received ``rank``'s."""
         label = Label(2, Description("shift"), "train.py:2", {peer: 1})
         progress = self.progress[rank]
         progress.last_sent[peer] = 1

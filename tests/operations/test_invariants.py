@@ -34,7 +34,7 @@ SIZES = (1, 2, 3, 5)
 
 
 def check(adapter: Adapter, name: str) -> None:
-    """Compare the values and gradients of an operation with those of one process."""
+    """Check an operation's values and gradients against a single-process reference."""
     ring, operation = Exchange(Ring, adapter), OPERATIONS[name]
     inputs = [example(rank, ring.size).requires_grad_() for rank in range(ring.size)]
     results = [operation.reference(inputs, rank) for rank in range(ring.size)]
@@ -185,7 +185,7 @@ def with_local_input(operation: Operation) -> Operation:
 @pytest.mark.parametrize("size", [2, 3, pytest.param(5, marks=pytest.mark.matrix)])
 @pytest.mark.parametrize("fullgraph", [True, False], ids=["one graph", "discovering"])
 def test_compiled_collectives_with_a_root(size: int, fullgraph: bool) -> None:
-    """Ranks play different roles here, so each has a graph of its own."""
+    """The ranks play different roles here, so each one compiles a different graph."""
     names = ["gather", "scatter", "broadcast", "all_reduce, min"]
     if not fullgraph:
         names = [f"{name}, discovering" for name in names[:3]]
@@ -203,7 +203,7 @@ Step = Callable[[Exchange, list[Operation], list[Tensor]], tuple[Tensor, list[Te
 def run_all(
     exchange: Exchange, operations: list[Operation], inputs: list[Tensor]
 ) -> tuple[Tensor, list[Tensor]]:
-    """Run each operation on an input of its own, and return the joined loss and the results."""
+    """Run each operation on a separate input. Return the joined loss and the results."""
     # In torch 2.9, Dynamo fails at a graph break inside zip(strict=True).
     results = [operations[i].call(exchange, inputs[i]) for i in range(len(inputs))]
     return exchange.join(torch.stack([(weights(y) * y).sum() for y in results]).sum()), results

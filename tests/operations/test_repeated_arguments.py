@@ -35,7 +35,7 @@ from collectives.testing import simulate
 
 @dataclass
 class Fresh:
-    """A value that is made anew for each call, from the rank."""
+    """A value that's rebuilt from the rank on every call."""
 
     make: Callable[[int], Any]
 
@@ -84,10 +84,10 @@ class Forms(NamedTuple):
     """The values that replace one argument of the usual call.
 
     Args:
-        other: Values whose outcomes differ from the usual outcome, and from each other.
+        other: Values that give a different outcome from the usual value and from each other.
         same: Other ways to write the usual value.
-        invalid: Values that are refused. The best values resemble a valid value in a key, as 1.0
-            and True resemble 1.
+        invalid: Values that must be rejected. Ideally, they look like a valid value when used in a
+            key, e.g. 1.0 and True look like 1.
     """
 
     other: Sequence[Any] = ()
@@ -229,7 +229,7 @@ def close(exchange: Exchange) -> None:
 
 
 def abort(_: Exchange, reason: str) -> str:
-    """Abort a group of its own, because an aborted group takes no further call."""
+    """Abort a separate group, since a group can't be used again after it's aborted."""
     ring = Exchange(Ring, RawDDPAdapter(group=SUBGROUP.make(0)))
     use(ring)
     ring.abort(reason)
@@ -335,7 +335,7 @@ TABLE = {
         ALONG_X | {"dst": 0},
         tree=TREE, dst=ROOT, dim=DIM, axis=AXIS, sizes=GATHER_SIZES, shapes=USUALLY_DISCOVER,
     ),
-    # With discovery, only the source would refuse a dim or sizes, and its peer would wait.
+    # With discovery, only the source would reject a bad dim or sizes, and its peer would wait.
     "scatter": Row(
         ALONG_X | {"src": 0, "shapes": "same"},
         tree=TREE, src=ROOT, dim=DIM, axis=AXIS, sizes=SPLIT_SIZES, shapes=USUALLY_SAME,
@@ -591,7 +591,7 @@ def check(name: str, order: list[Change], outcomes_by_rank: list[list[Outcome]])
         if change.kind == "invalid":
             assert all(x.error for x in outcomes), f"{label} is accepted"
             if name != "grad":  # That row sends in order to build its graph.
-                assert not any(x.exchanges for x in outcomes), f"{label} is refused too late"
+                assert not any(x.exchanges for x in outcomes), f"{label} is rejected too late"
             continue
         effect = partial(effect_of, change.argument)
         if change.kind == "same":

@@ -128,11 +128,11 @@ NON_PERIODIC_RING = partial(Ring, periodic=False)  # At its ends, fill= and mode
 
 
 class Entry(NamedTuple):
-    """An operation whose results reach the test untouched, unlike those of ``OPERATIONS``.
+    """An operation that returns its results unmodified, unlike the entries in ``OPERATIONS``.
 
     Args:
         call: Takes an Exchange, an input and options.
-        changes: Options, each of which gives other results than the defaults.
+        changes: Sets of options that each give different results from the defaults.
     """
 
     call: Callable[..., Any]
@@ -516,7 +516,7 @@ def test_another_tensor(name: str, size: int) -> None:
 @pytest.mark.parametrize("change", ["rows", "columns", "float32", "transposed", "constant"])
 @pytest.mark.parametrize("name", [name for name, entry in ENTRIES.items() if entry.changes])
 def test_another_tensor_with_each_option(name: str, change: str) -> None:
-    """Some plans depend on the tensor only with an option, as that of a reflected halo does."""
+    """Some plans only depend on the tensor when an option is set, e.g. for a reflected halo."""
     entry = ENTRIES[name]
     one, other = TENSOR_CHANGES[change]
     for options in entry.changes:
@@ -673,7 +673,7 @@ def test_received_python_values_can_be_changed(name: str, size: int) -> None:
 
 # ---- equal calls in flight -----------------------------------------------------------------------
 
-# The number and the shape of the tensors. Up to 256 KiB for a peer travel inside the envelope.
+# The number of tensors and their shape. Up to 256 KiB per peer is sent inside the envelope.
 PAYLOADS = {
     "in the envelope": (2, (6, 4)),
     "one large tensor": (1, (6, 12_000)),

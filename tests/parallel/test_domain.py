@@ -1,4 +1,4 @@
-"""A model converted by domain_parallel trains like the original in one process, or is refused."""
+"""domain_parallel either rejects a model or makes it train just as it does in a single process."""
 
 from __future__ import annotations
 
@@ -122,7 +122,7 @@ def test_export_and_trace_in_single_process(is_bound_again: bool) -> None:
     runs = [model, exported]
     if hasattr(torch.jit, "trace"):  # torch 2.16 has removed it.
         traced = torch.jit.trace(model, zeros)
-        torch.jit.save(traced, io.BytesIO())  # This refuses calls of Python.
+        torch.jit.save(traced, io.BytesIO())  # Saving fails if the trace calls into Python.
         runs.append(traced)
     for run in runs:
         torch.testing.assert_close(run(EXAMPLE), original(EXAMPLE))

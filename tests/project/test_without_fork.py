@@ -24,7 +24,10 @@ pytestmark = [
 
 
 def slow_on_linux(test: Callable[[Start], None]) -> Callable[[Start], None]:
-    """On Linux, the gate checks the same in ``tests/faults`` and ``tests/integration``."""
+    """Mark a test as slow on Linux.
+
+    There, the pre-merge checks already cover it in ``tests/faults`` and ``tests/integration``.
+    """
     return pytest.mark.slow(test) if sys.platform == "linux" else test
 
 

@@ -39,11 +39,11 @@ pytestmark = pytest.mark.filterwarnings("ignore:::lightning")
 
 X = random(0, 4, 3)
 MESSAGE = r"only one rank's shard.*\(rank 0 of 1\)\. .* save a checkpoint on all ranks, then load"
-is_refused = partial(pytest.raises, ContextError, match=MESSAGE)
+is_rejected = partial(pytest.raises, ContextError, match=MESSAGE)
 
 
 class Layer(nn.Module):
-    """Four experts, of which :meth:`keep_own` deletes those of the other ranks."""
+    """A layer with four experts. :meth:`keep_own` deletes the ones that belong to other ranks."""
 
     def __init__(self, exchange: Any) -> None:
         super().__init__()
@@ -126,7 +126,7 @@ def test_shard_is_rejected_after_fit_and_the_checkpoint_runs(rank: int, tmp_path
     end_job(trainer)
 
     for run in ways_to_run(model) + ways_to_run(loaded_in_job):
-        with is_refused():
+        with is_rejected():
             run(X)
     with pytest.raises(Exception, match=MESSAGE):  # Dynamo may wrap the error.
         compiled(X)
@@ -136,7 +136,7 @@ def test_shard_is_rejected_after_fit_and_the_checkpoint_runs(rank: int, tmp_path
         pl.Trainer(accelerator="cpu", devices=1, barebones=True).predict(model, loader(0))
     restored = copy.deepcopy(model)  # This is how a loop usually returns to its best weights.
     restored.load_state_dict({name: x.clone() for name, x in model.state_dict().items()})
-    with is_refused():
+    with is_rejected():
         restored(X)
     with pytest.warns(
         UserWarning, match="copied from a model that contained only one rank's shard"
@@ -146,7 +146,7 @@ def test_shard_is_rejected_after_fit_and_the_checkpoint_runs(rank: int, tmp_path
     model.mixture.experts[str(rank)](X)
     assert model.exchange.size == 1
     model.load_state_dict(torch.load(path)["state_dict"], strict=False)  # It lacks two experts.
-    with is_refused():
+    with is_rejected():
         model(X)
 
     whole = Mixture.load_from_checkpoint(path)
@@ -184,7 +184,7 @@ def test_main_process_runs_only_if_it_holds_all_shards(has_room: bool) -> None:
     if has_room:
         assert not torch.equal(model(X), before)
     else:
-        with is_refused():
+        with is_rejected():
             model(X)
 
 
@@ -201,7 +201,7 @@ def test_shard_is_rejected_after_a_loop(uses_fabric: bool, tmp_path: Path) -> No
     rank_local(model, exchange, "experts", samples="own").save(tmp_path / "a", {"model": model})
     expected = model(X).detach()
     end_job(fabric)
-    with is_refused():
+    with is_rejected():
         model(X)
     with pytest.warns(UserWarning, match=MESSAGE):  # Nothing tells whose operation this is.
         exchange.all_reduce(X)
@@ -230,7 +230,7 @@ def mark_experts(model: Layer, exchange: Exchange) -> None:
 @pytest.mark.ranks(1)
 def test_shard_is_rejected_in_a_job_of_one_rank() -> None:
     for model in simulate(2, pickled_layer, mark_experts):
-        with is_refused(), torch.no_grad():
+        with is_rejected(), torch.no_grad():
             model(X)
 
 
@@ -249,7 +249,7 @@ def check_every_operation_is_rejected() -> None:
     # These layers combine pieces of a sequence, of which one rank has all, and not of a model.
     for name in sorted(OPERATIONS.keys() - {"scan_states", "ring_attention"}):
         print(name)
-        with is_refused(), torch.no_grad():
+        with is_rejected(), torch.no_grad():
             model(OPERATIONS[name].call)
 
 
@@ -263,7 +263,7 @@ def test_every_operation_is_rejected_in_a_group_of_one_rank() -> None:
 
 
 def test_pass_without_operations_only_warns() -> None:
-    """Such a pass may use only the shared layers, as that of a model with a split classifier."""
+    """The pass might only use the shared layers, e.g. in a model with a sharded classifier."""
     model, _ = simulate(2, pickled_layer, mark_experts)
     model.exchange = SimpleNamespace(all_gather=torch.clone, reduce_scatter=torch.clone)
     with pytest.warns(UserWarning, match=f"forward: .*{MESSAGE}"), torch.no_grad():

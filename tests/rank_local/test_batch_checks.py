@@ -217,7 +217,7 @@ class BatchRecord:
 
 
 @pytest.mark.parametrize(
-    ("first", "second", "refused"),
+    ("first", "second", "rejected"),
     [
         (DATA, DATA.flip(0), "same"),
         (DATA.bfloat16().T, DATA.bfloat16().T.contiguous(), "split"),
@@ -233,7 +233,9 @@ class BatchRecord:
     ],
 )
 @pytest.mark.parametrize("samples", ["same", "split", "own"])
-def test_what_is_compared(first: object, second: object, refused: str | None, samples: Any) -> None:
+def test_what_is_compared(
+    first: object, second: object, rejected: str | None, samples: Any
+) -> None:
     def program(adapter: Adapter) -> bool:
         exchange = Exchange(Ring, adapter)
         local_params = rank_local(linear(0), exchange, "weight", "bias", samples=samples)
@@ -243,7 +245,7 @@ def test_what_is_compared(first: object, second: object, refused: str | None, sa
             return True
         return False
 
-    assert simulate(2, program) == [samples == refused] * 2
+    assert simulate(2, program) == [samples == rejected] * 2
 
 
 def test_samples_is_required_and_equal_on_all_ranks() -> None:

@@ -1,4 +1,4 @@
-"""The checkpoint of a model whose ranks differ is that of the model in one process."""
+"""A model with per-rank weights saves the same checkpoint as its single-process equivalent."""
 
 from __future__ import annotations
 
@@ -134,7 +134,7 @@ class Mixture(pl.LightningModule):
 
 
 class PlainMixture(nn.Module):
-    """The same model under Fabric, in a plain loop, or without this library."""
+    """The same model for use with Fabric, in a custom training loop, or without this library."""
 
     def __init__(self, kind: str, shard: int = 0, num_shards: int = 1) -> None:
         super().__init__()
@@ -990,7 +990,7 @@ def test_rank_0_needs_little_more_memory_than_the_file(rank: int, tmp_path: Path
 
 # ---- the options of saving and loading -----------------------------------------------------------
 
-NOT_WEIGHTS = Fraction(1, 3)  # torch.load refuses this class unless weights_only=False.
+NOT_WEIGHTS = Fraction(1, 3)  # torch.load rejects this class unless weights_only=False.
 
 
 def test_only_a_trusted_file_may_hold_more_than_weights(tmp_path: Path) -> None:

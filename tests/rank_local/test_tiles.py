@@ -167,7 +167,7 @@ def test_summed_loss_of_a_pipeline_matches_single_process(rank: int) -> None:
 
 @pytest.mark.parametrize("replicas", [1, 2])
 def test_summed_loss_of_tiles_matches_single_process(replicas: int) -> None:
-    """Of three tiles, the first has no sensors, but its cells reach those of the second."""
+    """The first of the three tiles has no sensors, but its cells affect the second tile's."""
 
     def program(adapter: Any, follows_advice: bool) -> Any:
         exchange = Exchange(Mesh((replicas, 3), axes=("data", "x")), adapter)

@@ -107,7 +107,7 @@ def require(world_size: int) -> None:
     """Skip the test if there aren't enough GPUs, or fail it if there are none at all."""
     count = torch.cuda.device_count()
     if count == 0:
-        pytest.fail("no GPU is visible; `make test-cuda` emulates them", pytrace=False)
+        pytest.fail("no GPU is visible. Use `make test-cuda` to emulate GPUs.", pytrace=False)
     if count < world_size:
         pytest.skip(f"requires {world_size} GPUs, found {count}")
 

@@ -84,7 +84,7 @@ def as_nobody(command: list[str]) -> list[str]:
         if probe.returncode == 0:
             return [*prefix, *command]
         errors.append(probe.stderr.decode())
-    sys.exit(f"cannot become the user nobody: {''.join(errors)}")
+    sys.exit(f"cannot switch to user 'nobody': {''.join(errors)}")
 
 
 def main() -> int:

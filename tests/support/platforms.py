@@ -46,7 +46,7 @@ class ModuleView:
 
     def __getattr__(self, name: str) -> object:
         if name in self._missing:  # type: ignore[operator]
-            raise AttributeError(f"{name} does not exist on the imitated system")
+            raise AttributeError(f"{name} does not exist on the simulated platform")
         return getattr(self._module, name)
 
     def __setattr__(self, name: str, value: object) -> None:
@@ -83,7 +83,7 @@ def _hide_proc(event: str, arguments: tuple[object, ...]) -> None:
 
 
 def _reject_library(name: object, **_: object) -> None:
-    raise AssertionError(f"the C library {name} differs between systems")
+    raise AssertionError(f"the C library {name} is not portable across platforms")
 
 
 def _package_of(frame: FrameType | None) -> str:

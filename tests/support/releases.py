@@ -25,10 +25,10 @@ MixedPrecision: Any = (
 )
 
 needs_model_parallel = pytest.mark.skipif(
-    not HAS_MODEL_PARALLEL, reason="this Lightning has no ModelParallelStrategy"
+    not HAS_MODEL_PARALLEL, reason="this Lightning version doesn't have ModelParallelStrategy"
 )
 needs_weight_averaging = pytest.mark.skipif(
-    not HAS_WEIGHT_AVERAGING, reason="this Lightning has no WeightAveraging"
+    not HAS_WEIGHT_AVERAGING, reason="this Lightning version doesn't have WeightAveraging"
 )
 
 
@@ -40,12 +40,12 @@ def if_accepted(function: Any, **options: Any) -> dict[str, Any]:
 
 needs_save_on_exception = pytest.mark.skipif(
     not if_accepted(pl.callbacks.ModelCheckpoint, save_on_exception=True),
-    reason="this Lightning has no ModelCheckpoint(save_on_exception=)",
+    reason="this Lightning version doesn't support ModelCheckpoint(save_on_exception=)",
 )
 _TRUSTS_CHECKPOINTS = if_accepted(pl.Trainer.fit, weights_only=False)
 needs_trusted_checkpoints = pytest.mark.skipif(
     not _TRUSTS_CHECKPOINTS,
-    reason="this Lightning has no fit(weights_only=), so it cannot load SWA's state",
+    reason="this Lightning version doesn't support fit(weights_only=), needed to load SWA's state",
 )
 
 if not _TRUSTS_CHECKPOINTS:
@@ -59,6 +59,6 @@ INDUCTOR_MARKS = [
     ),
     pytest.mark.skipif(
         torch.__version__ < "2.14.1" and " " in torch.__file__,
-        reason="This release of Inductor cannot link if the path of torch has a space.",
+        reason="This version of Inductor fails to link if torch's install path contains a space.",
     ),
 ]

@@ -254,7 +254,7 @@ class Results:
         return (
             f"{len(self.exact_operations())} operations are exact, {len(self.raises)} raise and"
             f" {len(self.wrong)} are silently wrong. {gathers} of {exact} exact cases gather."
-            f" {len(self.exact) - len(self.gathers)} operations never gather, and {always} always."
+            f" {len(self.exact) - len(self.gathers)} operations never gather, {always} always do."
         )
 
     def check(self, may_raise: Iterable[str]) -> None:
@@ -262,7 +262,7 @@ class Results:
         print(self.summary())
         unexpected = {name: self.raises[name] for name in self.raises.keys() - set(may_raise)}
         failures = [
-            f"{name} {outcome} in {len(cases)} cases, such as {cases[0]}"
+            f"{name} {outcome} in {len(cases)} cases, e.g. {cases[0]}"
             for outcome, operations in [("is wrong", self.wrong), ("raises", unexpected)]
             for name, cases in sorted(operations.items())
         ]

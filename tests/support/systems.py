@@ -18,12 +18,12 @@ _TESTS = Path(__file__).parents[1]
 # These tests refer to signals that Windows doesn't have, so they can't even be imported there.
 _POSIX_ONLY = ["adapters/test_preemption.py", "faults/test_faults.py", "hosts", "slurm"]
 
-needs_fork = pytest.mark.skipif(IS_WINDOWS, reason="Windows cannot fork.")
+needs_fork = pytest.mark.skipif(IS_WINDOWS, reason="Windows doesn't support fork.")
 
 
 def needs_posix(feature: str) -> pytest.MarkDecorator:
     """Skip a test on Windows, giving the missing ``feature`` as the reason."""
-    return pytest.mark.skipif(IS_WINDOWS, reason=f"Windows lacks {feature}.")
+    return pytest.mark.skipif(IS_WINDOWS, reason=f"Windows doesn't have {feature}.")
 
 
 def needs_linux(feature: str) -> pytest.MarkDecorator:
@@ -38,7 +38,7 @@ class _PosixModule(pytest.Module):
     """A module that is reported as skipped without being imported."""
 
     def collect(self) -> NoReturn:
-        pytest.skip(f"Windows lacks fork and POSIX signals, which {self.nodeid} needs.")
+        pytest.skip(f"{self.nodeid} needs fork and POSIX signals, which Windows doesn't have.")
 
 
 def pytest_pycollect_makemodule(

@@ -1,4 +1,4 @@
-"""Faults that lay where two features meet."""
+"""Regression tests for bugs that only appeared when two features were combined."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Dry runs give the right shapes and FLOPs, and never meet a real call."""
+"""Dry runs give the right shapes and FLOPs, and are never matched with a real call."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ Call = Callable[[Exchange, Tensor], Any]
 Mode = Callable[[], AbstractContextManager[Any]]
 MODES: list[Any] = [partial(torch.device, "meta"), FakeTensorMode]
 each_mode = pytest.mark.parametrize("mode", MODES, ids=["meta", "fake"])
-# A real group refuses any other row of OPERATIONS.
+# On a real group, dry runs of all other entries in OPERATIONS are rejected.
 RUN_ON_A_REAL_GROUP = (
     "shift", "async shift", "exchange", "ring_", "scan_states", "halo_", "neighbor_all",
     "all_gather", "all_reduce", "all_to_all", "reduce_scatter", "global_mean",
@@ -113,7 +113,7 @@ def attend(exchange: Exchange, x: Tensor, **options: Any) -> Tensor:
     return ring_attention(heads, heads, heads, exchange, **options)
 
 
-REFUSED: dict[str, Call] = {
+REJECTED: dict[str, Call] = {
     "discovery": lambda e, x: e.shift(x, shapes="discover"),
     "discovery in ring_pass": lambda e, x: list(e.ring_pass(x, shapes="discover")),
     "like": lambda e, x: e.shift(x, like=REAL),
@@ -131,11 +131,11 @@ REFUSED: dict[str, Call] = {
 }
 
 
-@pytest.mark.parametrize("name", REFUSED)
+@pytest.mark.parametrize("name", REJECTED)
 def test_a_call_that_may_be_real_elsewhere_is_rejected(name: str) -> None:
     def program(exchange: Exchange) -> None:
         with pytest.raises(ArgumentError, match="meta tensor has no data to send"):
-            REFUSED[name](exchange, new_input().to("meta"))
+            REJECTED[name](exchange, new_input().to("meta"))
 
     on_one_rank(program)
 

@@ -478,7 +478,7 @@ def test_only_the_first_passes_use_the_store(
 def test_training_goes_on_without_the_store(
     rank: int, is_gone: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Rank 0 gets no answer, so rank 1 waits for it in vain."""
+    """The store never responds to rank 0, so rank 1 never hears from rank 0 either."""
     store = mock.Mock()
     store.compare_set.side_effect = dist.DistError if is_gone else lambda *_: Event().wait()
     monkeypatch.setattr(fsdp, "_WAIT_SECONDS", 0.05)

@@ -49,7 +49,7 @@ def test_private_group_does_not_change_the_names_of_later_groups(rank: int, tmp_
     """This uses gloo, so that it also runs on the versions of torch that have no emulator."""
     timeout = timedelta(seconds=10)
     pair = dist.new_group([0, 1])
-    dist.new_group([2])  # Up to torch 2.13, all ranks must be in equally many groups.
+    dist.new_group([2])  # Up to torch 2.13, every rank must be in the same number of groups.
     if rank < 2:
         store = dist.FileStore(str(tmp_path / "store"))  # type: ignore[attr-defined]
         private = new_private_group(pair, "gloo", store, "private", timeout)

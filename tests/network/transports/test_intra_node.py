@@ -251,7 +251,7 @@ def test_foreign_process_cannot_pose_as_a_rank(size: int, monkeypatch: pytest.Mo
     monkeypatch.setattr(intra_node._Connector, "listen", listen_and_intrude)
     with intruder:
         run(size, program)
-        # The ranks read the greeting of their own user, but reset the connection of another user.
+        # The ranks read a greeting from the same user, but reset connections from other users.
         is_other_user = os.geteuid() == 0
         with pytest.raises(ConnectionResetError) if is_other_user else nullcontext():
             assert intruder.recv(100) == b""

@@ -1,4 +1,4 @@
-"""With fused_loss=True, the loss is that of one process, or the call is refused."""
+"""With fused_loss=True, either the loss matches a single process or the call is rejected."""
 
 from __future__ import annotations
 

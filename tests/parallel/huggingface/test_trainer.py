@@ -55,7 +55,7 @@ pytestmark = pytest.mark.filterwarnings(
     "ignore:`return_outputs=True`:FutureWarning",  # TRL's way to call compute_metrics
     "ignore:`label_smoothing_factor` is deprecated:FutureWarning",
     "ignore:This DataLoader will create",  # more workers than cores
-    "ignore:Grad strides do not match bucket view strides",  # SegFormer, also in plain DDP
+    "ignore:Grad strides do not match bucket view strides",  # SegFormer, even with plain DDP
 )
 
 Job = Callable[[Path], Any]  # Creates a Trainer, given its output directory.

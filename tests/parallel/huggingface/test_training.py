@@ -74,7 +74,7 @@ def weights(model: Any) -> torch.Tensor:
 
 
 def check_trained(model: Any, accumulate: int = 1) -> Any:
-    """Compare the weight updates with those of a single process, and return its model."""
+    """Check the weight updates against single-process training, and return the reference model."""
     reference = small_model()
     initial = weights(reference)
     # Each data-parallel replica averages the loss over its own labels.

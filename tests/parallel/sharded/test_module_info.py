@@ -24,7 +24,7 @@ def calls_of(info: Any, training: bool) -> Iterator[Call]:
         module = info.module_cls(*constructor.args, **constructor.kwargs)
         for part in module.modules():
             if isinstance(part, torch.nn.Dropout):
-                part.p = 0.0  # Each rank draws the mask of its own shard.
+                part.p = 0.0  # Each rank samples its shard's mask independently.
         label = f"sample {index} {sample.desc}"
         yield Call(label, module.double().train(training), forward.args, forward.kwargs)
 

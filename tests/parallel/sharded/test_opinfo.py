@@ -15,10 +15,10 @@ from tests.support.sweeps import BACKWARDS, Call, Results, Sharding, in_own_proc
 
 RAISES = {"resize_", "resize_as_"}  # These raise if the shape changes.
 UNINITIALIZED = {"empty_like", "new_empty", "new_empty_strided"}
-# In the sample of torch 2.8, changing the last bit of the inputs moves a second derivative by more
-# than the tolerance, also in one process.
+# With torch 2.8's sample, flipping the last bit of the inputs changes a second derivative by more
+# than the tolerance, even in a single process.
 ILL_CONDITIONED = {"linalg.householder_product"} if torch.__version__ < "2.9" else set()
-# In elementwise dropout, each rank draws the mask of its own shard.
+# For elementwise dropout, each rank samples its shard's mask independently.
 WITHOUT_DROPOUT: dict[str, dict[str, Any]] = {
     "nn.functional.dropout": {"training": False},
     "nn.functional.multi_head_attention_forward": {"training": False},

@@ -61,7 +61,7 @@ class Writer:
         """Append the statement if it is valid. Otherwise, undo its effects."""
         try:
             exec(line, self.scope)
-            for name in self.names:  # A write makes some views unusable, such as those of split.
+            for name in self.names:  # In-place writes invalidate some views, e.g. from split.
                 self.scope[name].sin()
         except (RuntimeError, IndexError, ValueError):
             self.scope = namespace(keep_full)

@@ -34,7 +34,7 @@ JOBS: dict[str, Function] = {}
 
 
 def job(function: Function) -> Function:
-    """Register a function of ``split``, whose results must be those of one process on all ranks."""
+    """Register a function that takes ``split`` and must match a single process on every rank."""
     JOBS[function.__name__] = function
     return function
 

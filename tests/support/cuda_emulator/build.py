@@ -66,10 +66,10 @@ def _check_requirements() -> None:
     if sys.platform != "linux":
         raise BuildError(f"expected Linux, got {platform.system()}")
     if shutil.which(_COMPILER) is None:
-        raise BuildError(f"expected the C++20 compiler {_COMPILER}; install it, or set CXX")
+        raise BuildError(f"the C++20 compiler {_COMPILER} was not found. Install it or set CXX.")
     for directory, header, package in _HEADERS:
         if not (_PACKAGES / directory / header).exists():
-            raise BuildError(f"expected {package} in {sys.prefix}; use `make test-cuda`")
+            raise BuildError(f"{package} is not installed in {sys.prefix}. Use `make test-cuda`.")
 
 
 def _compile_libraries(directory: Path) -> None:
@@ -95,4 +95,4 @@ def _compile(library: Path, arguments: list[str]) -> None:
     includes = [f"-isystem{_PACKAGES / directory}" for directory, _, _ in _HEADERS]
     options = ["-std=c++20", "-Wall", "-shared", "-fPIC", *includes]
     if subprocess.run([_COMPILER, *options, *arguments, "-o", library], check=False).returncode:
-        raise BuildError(f"{_COMPILER} could not compile {library.name}; GCC 12 is known to work")
+        raise BuildError(f"{_COMPILER} could not compile {library.name}. GCC 12 is known to work.")

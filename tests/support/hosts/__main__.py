@@ -22,10 +22,12 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--hosts", type=int, default=2)
     parser.add_argument("--ranks-per-node", type=int, default=1)
     parser.add_argument("--delay-ms", type=float, help="the one-way delay")
-    parser.add_argument("--megabits", type=float, help="the bandwidth of each interface")
+    parser.add_argument("--megabits", type=float, help="the bandwidth per interface")
     parser.add_argument("--loss-percent", type=float)
     parser.add_argument("--ipv6", action="store_true")
-    parser.add_argument("--own-address", help="what each host's own name resolves to")
+    parser.add_argument(
+        "--own-address", help="the address each node's hostname resolves to locally"
+    )
     parser.add_argument("--timeout", type=float, default=300, help="in seconds")
     parser.add_argument("launcher", nargs="?", choices=["torchrun", "lightning", "ranks"])
     parser.add_argument("arguments", nargs=argparse.REMAINDER)

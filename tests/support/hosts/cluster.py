@@ -413,7 +413,7 @@ class _DelayLine:
         assert self._process.stdout is not None
         self._process.stdin.write(f"{milliseconds}\n".encode())
         if not self._process.stdout.readline():
-            raise RuntimeError("a delay line has exited")
+            raise RuntimeError("a delay line process exited")
 
     def close(self) -> None:
         with self._process:  # This closes the pipes and waits.
@@ -432,7 +432,7 @@ def _free_port() -> int:
         with socket.socket() as probe, suppress(OSError):
             probe.bind(("", port))
             return port
-    raise RuntimeError("found no free port for the store")
+    raise RuntimeError("could not find a free port for the store")
 
 
 def _limit_open_files(max_files: int | None, inherited: int) -> None:

@@ -120,7 +120,7 @@ def remove_leftovers() -> None:
 @functools.cache
 def missing_requirement() -> str | None:
     """Return the reason this machine can't emulate nodes, or ``None`` if it can."""
-    needs = "the test hosts need"
+    needs = "the emulated nodes need"
     if not Path("/proc/self/ns/net").exists():
         return f"{needs} Linux with network namespaces, but this is {sys.platform}"
     if os.geteuid() != 0:

@@ -36,8 +36,8 @@ def main() -> None:
         except Exception:
             if not progress.disable:
                 progress.close()
-                print(f"Program {progress.n + 1} has failed:\n{program}\n\n{program!r}\n")
-                print("Shrinking takes up to five minutes.", flush=True)
+                print(f"Program {progress.n + 1} failed:\n{program}\n\n{program!r}\n")
+                print("Shrinking can take up to five minutes.", flush=True)
             raise
         kind = f"perhaps {program.breaks.value}" if program.breaks else "correct"
         outcomes[str(program)] = f"{kind}: {outcome}"
@@ -50,7 +50,7 @@ def main() -> None:
     progress.close()
     for outcome, count in sorted(Counter(outcomes.values()).items()):
         print(f"{count:6}  {outcome}")
-    print(f"{len(outcomes):6}  different programs have passed")
+    print(f"{len(outcomes):6}  distinct programs passed")
 
 
 if __name__ == "__main__":

@@ -94,7 +94,7 @@ def check_on_real_rank(programs: Sequence[Program]) -> None:
             difference = next(_differences(program, found, run_single_process(program)), None)
             assert difference is None, difference
         except Exception as error:  # noqa: PERF203 - The error names the program.
-            raise AssertionError(f"this program has failed:\n{program}\n\n{program!r}") from error
+            raise AssertionError(f"this program failed:\n{program}\n\n{program!r}") from error
 
 
 @contextmanager
@@ -110,7 +110,7 @@ def _differences(program: Program, found: list[Trace], expected: list[Trace]) ->
     tolerance = _tolerance(program)
     for rank, own in enumerate(found):
         for name in own.overwritten:
-            yield f"{name} on rank {rank} has changed since it was returned"
+            yield f"{name} on rank {rank} changed after it was returned"
     for rank, (own, right) in enumerate(zip(found, expected, strict=True)):
         for name, gradient in right.gradients.items():
             pair = [own.gradients[name], gradient]
@@ -134,7 +134,7 @@ def _wrong_results(
         for name in names:
             results, references = own.results[name], right.results[name]
             if len(results) != len(references) or not all(map(is_close, results, references)):
-                yield f"{name} on rank {rank} receives\n{results}\ninstead of\n{references}"
+                yield f"{name} on rank {rank} received\n{results}\ninstead of\n{references}"
 
 
 def _tolerance(program: Program) -> float:
@@ -180,7 +180,7 @@ def _wrong_flags(program: Program, found: list[Trace], expected: list[Trace]) ->
             inputs, results = zip(*(trace.flags[target] for trace in found), strict=True)
             right_inputs, right = zip(*(trace.flags[target] for trace in expected), strict=True)
             if call.operation.is_plain_autograd() and not any(inputs) and any(map(any, results)):
-                yield f"the input for {target} is a constant, but requires_grad is {results}"
+                yield f"{target} has no input that requires grad, but requires_grad is {results}"
             pairs = zip(chain(*results), chain(*right), strict=True)
             is_lost = any(needed and not flag for flag, needed in pairs)
             is_extra = call.operation.is_collective and results != right

@@ -180,15 +180,15 @@ class Job:
 
     def check(self, state: str = "COMPLETED") -> str:
         """Assert that the job ends in this state and frees its nodes, and return its output."""
-        assert _wait_until(self._cluster.is_idle), f"the job has not ended:\n{self.output()}"
+        assert _wait_until(self._cluster.is_idle), f"the job did not finish:\n{self.output()}"
         actual = self.describe()["JobState"]
-        assert actual == state, f"the job has ended as {actual}:\n{self.output()}"
+        assert actual == state, f"the job finished in state {actual}:\n{self.output()}"
         return self.output()
 
 
 def _check_requirements() -> None:
     """If this machine can't run the cluster, raise a ``RuntimeError`` explaining why."""
-    needs = "the tests on SLURM need"
+    needs = "the SLURM tests need"
     tools = {"apt-get": "Debian's packages", "unshare": "util-linux", "cc": "a C compiler"}
     for tool, requirement in tools.items():
         if shutil.which(tool) is None:

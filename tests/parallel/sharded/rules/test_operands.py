@@ -29,6 +29,6 @@ def test_invalid_dims_are_left_for_torch_to_reject(dim: Any) -> None:
 
 
 def test_rules_of_one_operator_are_in_one_module() -> None:
-    """Otherwise, the order in which they are tried would depend on that of the imports."""
+    """Otherwise, the order in which the rules are tried would depend on the import order."""
     for operator, rules in dispatch._OPERATOR_RULES.items():
         assert len({rule.__module__ for rule in rules}) == 1, operator

@@ -25,7 +25,7 @@ def owners(splits: Mapping[int, Split], shape: tuple[int, ...]) -> Integers:
     """Return the rank that owns each element."""
     ranks = np.zeros(shape, np.int64)
     for dim, split in splits.items():
-        # The groups are those of rank 0, so their ranks add up to the owner.
+        # These are rank 0's groups, so summing their ranks gives the owner.
         by_row = np.take(split.group.ranks, np.repeat(split.owners, split.lengths))
         ranks += by_row[np.indices(shape)[dim]]
     return ranks

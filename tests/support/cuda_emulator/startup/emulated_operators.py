@@ -195,9 +195,13 @@ def _packed_sequences(
     for bounds, x, longest in [(query_bounds, query, max_queries), (key_bounds, key, max_keys)]:
         lengths = bounds.diff()
         if bounds[0] != 0 or bounds[-1] != len(x) or lengths.min() < 0:
-            raise RuntimeError(f"emulator: {bounds.tolist()} do not divide {len(x)} tokens")
+            raise RuntimeError(
+                f"emulator: bounds {bounds.tolist()} don't partition {len(x)} tokens"
+            )
         if lengths.max() > longest:  # The real kernel would leave the extra rows undefined.
-            raise RuntimeError(f"emulator: a sequence of {bounds.tolist()} exceeds {longest}")
+            raise RuntimeError(
+                f"emulator: a sequence in {bounds.tolist()} is longer than {longest}"
+            )
 
     pairs = zip(pairwise(query_bounds.tolist()), pairwise(key_bounds.tolist()), strict=True)
     for query_range, key_range in pairs:
@@ -280,7 +284,7 @@ def _cudnn_backward(*arguments: Any, scale: float | None = None) -> tuple[Tensor
     plan = (query.dtype, is_causal, *[(x.shape, x.stride()) for x in qkv])
     strides = [x.stride(dim) for x in (grad, output) for dim in range(4) if x.size(dim) > 1]
     if _cudnn_plans.setdefault(plan, strides) != strides:
-        raise RuntimeError("emulator: cuDNN would use a plan that was made for other strides")
+        raise RuntimeError("emulator: cuDNN would reuse a plan built for different strides")
     _check_aligned(grad)
     grads = _cudnn_attention(qkv, dropout_p, is_causal, scale).backward(grad, output, lse[..., 0])
     return tuple(torch.empty_like(x).copy_(part) for x, part in zip(qkv, grads, strict=False))
@@ -348,7 +352,9 @@ def _check_vectors(x: Tensor, *vectors: Tensor | None) -> None:
     """
     for vector in vectors:
         if vector is not None and (vector.shape != (x.size(1),) or not vector.is_contiguous()):
-            raise RuntimeError("emulator: batch norm reads one contiguous value for each channel")
+            raise RuntimeError(
+                "emulator: batch norm expects contiguous vectors, one value per channel"
+            )
 
 
 def _batch_norm_stats(x: Tensor, eps: float) -> tuple[Tensor, Tensor]:
