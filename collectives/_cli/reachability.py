@@ -218,7 +218,7 @@ def explain(network: Network, attempts: Mapping[int, ConnectionAttempt]) -> Iter
             yield Finding(f"{message}, which points to a firewall", open_ports)
     elif working is not None:
         message = (
-            f"some peers cannot reach the address of {network.used.interface} ({reasons}), which"
+            f"some peers cannot reach {network.used.interface}'s address ({reasons}), which"
             f" gloo uses because {network.origin}"
         )
         yield Finding(message, use_interface)

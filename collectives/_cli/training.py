@@ -97,8 +97,8 @@ def check_gradients(
     generator = torch.Generator().manual_seed(0)  # Each rank generates every rank's batch.
     errors = []
     for step in range(1, _STEPS + 1):
-        # Use float64. In float32, rounding differences between CPU models could exceed the
-        # tolerance.
+        # Use float64. In float32, rounding differences between different processors could exceed
+        # the tolerance.
         samples = torch.randn(sum(sizes), _WIDTH, generator=generator, dtype=torch.float64)
         batches = samples.split(sizes)
         optimizer.zero_grad()

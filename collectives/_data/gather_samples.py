@@ -296,8 +296,8 @@ def _read_with_ids(outputs: Sequence[Any], ids: object, columns: Columns) -> Vec
         raise SampleError(
             f"got {len(local_ids)} ids for {count} samples",
             f"{ID_PER_ROW_HINT} If an id has multiple components, join them into one string. Each"
-            " output is treated as a batch, so if yours are dicts for single samples, pass them"
-            " as [outputs].",
+            " output is treated as a batch, so if you have one dict per sample, wrap your list in"
+            " another list and pass it as [outputs].",
         )
     return local_ids
 

@@ -393,15 +393,17 @@ class StatusProbe:
             self._log_wait(wait, straggler, waited)
 
     def _log_wait(self, wait: Wait, straggler: Straggler, waited: float) -> None:
+        hint = format_fixes(*_fixes(wait, straggler))
+        separator = "\n" if "\n" in hint else " "  # A list starts on its own line.
         _log.warning(
             "%s.\nRank %d has waited %.0f s of %g s in %s. If a rank is just slow, you can ignore"
-            " this warning. Otherwise:\n%s",
+            " this warning. Otherwise:%s",
             straggler.text,
             self._rank,
             waited,
             wait.timeout,
             wait.label,
-            format_fixes(*_fixes(wait, straggler)),
+            separator + hint,
         )
 
     def find_cause(self, error: Exception, wait: Wait | None) -> Cause:

@@ -60,8 +60,8 @@ def malformed(what: str, data: bytes, problem: str) -> MalformedRecord:
         excerpt += "..."
     return MalformedRecord(
         f"{what} is malformed: {problem}, in {excerpt}. Install the same version of"
-        " torch-collectives on all ranks. If they have it, another program or job writes to this"
-        " job's store or ports, so give the job its own MASTER_PORT."
+        " torch-collectives on all ranks. If the versions already match, another program or job is"
+        " writing to this job's store or ports. Give this job its own MASTER_PORT."
     )
 
 

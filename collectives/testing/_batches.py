@@ -66,8 +66,8 @@ def _split(batch: Any, size: int) -> SplitBatch:
     if len(lengths) > 1 or all(map(_is_scalar, leaves)):
         raise ArgumentError(
             f"gradcheck: cannot split the batch across {size} ranks, because its fields have"
-            f" lengths {sorted(lengths)}. Make sure the batch contains samples and every field has"
-            " the same number of them, or pass the DataLoader instead."
+            f" lengths {sorted(lengths)}. Make sure the batch isn't empty and every field has"
+            " the same number of samples, or pass the DataLoader instead."
         )
     batch_sizes, columns = zip(*(_split_leaf(leaf, size) for leaf in leaves), strict=True)
     batches = [pytree.tree_unflatten(local, structure) for local in zip(*columns, strict=True)]

@@ -85,7 +85,7 @@ def test_firewall_on_one_of_two_networks() -> None:
         for node in range(cluster.size):
             cluster.firewall(node, str(MASTER_PORT), interface="eth0")
         report = diagnose(cluster)
-        assert "cannot reach the address of eth0 (no response)" in report
+        assert "cannot reach eth0's address (no response)" in report
         assert "no problems" in diagnose(cluster, suggested_variable(report))
 
 

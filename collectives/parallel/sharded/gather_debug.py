@@ -65,10 +65,10 @@ def set_gather_debug_mode(mode: DebugMode, min_bytes: int = 2**20) -> None:
         ...     try:
         ...         torch.fft.rfft2(x)
         ...     except ValueError as error:
-        ...         return str(error).partition(" of shape")[0]
+        ...         return str(error).partition(" (")[0]
         >>> set_gather_debug_mode("error")
         >>> simulate(2, program)[0]
-        'aten._fft_r2c gathers 4,194,304 bytes, a sharded tensor'
+        'aten._fft_r2c gathers 4,194,304 bytes'
         >>> set_gather_debug_mode("warn")
 
     Source: ``torch.cuda.set_sync_debug_mode``.

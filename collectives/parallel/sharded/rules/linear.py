@@ -86,7 +86,7 @@ _DIMS_OF_B = {-3: _BATCH, -2: _INNER, -1: _COLUMNS}
 def _matmul(func: Operator, a: Tensor, b: Tensor) -> Tensor:
     """Multiply the shards. If the inner dimension is sharded, add up the ranks' products."""
     are_strided = a.layout == b.layout == torch.strided
-    require(are_strided, "operands that are not sparse")
+    require(are_strided, "dense operands")
     # Multiplying the shards could succeed even if the full operands don't match. Leave mismatched
     # operands to the fallback, which raises PyTorch's usual error.
     require(a.dtype == b.dtype, "operands of the same dtype")

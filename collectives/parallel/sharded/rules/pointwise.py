@@ -130,7 +130,7 @@ def _pointwise(func: Operator, /, *args: Any, **kwargs: Any) -> Any:
     local_args = _aligned_shards(args, kwargs)
     if local_args is None:
         is_strided = kwargs.get("layout") in (None, torch.strided)
-        require(is_strided, "a result that is not sparse")
+        require(is_strided, "a dense result")
         if is_in_place:
             return _pointwise_in_place(func, *args, **kwargs)
         return elementwise(func, *args, **kwargs)

@@ -110,8 +110,8 @@ def _deferred_view(call: _ViewCall, kwargs: Mapping[str, object]) -> Contents:
         if in_copy is None:
             raise unsupported(
                 call.x,
-                "as_strided cannot access memory outside of a view, or stride unevenly across the"
-                " gaps between its elements",
+                "as_strided on a view can only select evenly spaced elements of that view, but"
+                " these strides and offset select something else",
                 "Call as_strided on the view's base tensor instead.",
             )
         args = (in_copy.shape, in_copy.stride, in_copy.offset)
