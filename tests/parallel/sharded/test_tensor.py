@@ -255,7 +255,7 @@ REJECTED: dict[str, tuple[Function, str]] = {
     "pointer": (lambda y: y.data_ptr(), "to_local"),
     "shared memory": (lambda y: y.share_memory_(), "to_local"),
     "DLPack": (np.from_dlpack, "to_local"),
-    "as_strided": (lambda y: y[:, 1:].as_strided((2,), (1,), 0), "outside of a view"),
+    "as_strided": (lambda y: y[:, 1:].as_strided((2,), (1,), 0), "elements of that view"),
     "resize": (lambda y: y.resize_(3), "cannot resize"),
     "torch.func": (lambda y: torch.func.grad(lambda w: convolve(y, w).sum())(KERNEL), "autograd"),
 }
