@@ -67,8 +67,8 @@ class Foreign(lightning.LightningModule):
 @pytest.mark.slow
 def test_opening_script(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    Path("evaluate.py").write_text(docs.script(PAGE, "evaluate.py"))
-    assert dict(docs.blocks(PAGE))["text"] in docs.run_command("python evaluate.py")
+    Path("validate.py").write_text(docs.script(PAGE, "validate.py"))
+    assert dict(docs.blocks(PAGE))["text"] in docs.run_command("python validate.py")
 
 
 @pytest.mark.sample("ranks=2")
