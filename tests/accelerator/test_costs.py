@@ -171,7 +171,7 @@ def compare(name: str, case: Case) -> None:
 
 
 @accelerator.ranks(RANKS, timeout=240)
-def test_collectives_cost_what_those_of_torch_cost(rank: int) -> None:
+def test_collectives_cost_the_same_as_in_pytorch(rank: int) -> None:
     torch.manual_seed(rank)
     for name, case in make_cases(rank):
         compare(name, case)

@@ -632,7 +632,7 @@ def test_receives_in_a_batch_progress_independently(rank: int) -> None:
 
 
 @accelerator.ranks(1, 3)
-def test_bytes_moved_are_those_of_a_ring(world_size: int) -> None:
+def test_bytes_moved_match_the_ring_algorithm(world_size: int) -> None:
     def moved(collective: Callable[..., object], *arguments: object) -> int:
         (before,) = cuda_emulator.communicators()
         collective(*arguments)

@@ -119,7 +119,7 @@ def test_private_group_ends_with_a_retry_or_with_its_parent(
 
 
 @accelerator.ranks(3)
-def test_gradients_never_match_those_of_ddp_on_a_subgroup(rank: int) -> None:
+def test_gradients_are_never_mixed_up_with_ddp_buckets_on_a_subgroup(rank: int) -> None:
     """DDP reduces its bucket before the backward exchange on rank 1, and after it on rank 0.
 
     This works only once both communicators are connected, and if a GPU runs both kernels at once.

@@ -115,7 +115,7 @@ def batches() -> DataLoader[Any]:
 
 
 @pytest.mark.parametrize("name", OPERATIONS)
-def test_operation_is_that_of_one_rank(name: str) -> None:
+def test_operation_matches_a_single_rank_job(name: str) -> None:
     _, (expected,), (gradient,) = reference(OPERATIONS[name], size=1)
     x = example(0, 1).requires_grad_()
     y = Apply(OPERATIONS[name].call)(x)

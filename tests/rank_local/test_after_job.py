@@ -270,7 +270,7 @@ def test_pass_without_operations_only_warns() -> None:
         model(X)
 
 
-def test_functional_operation_of_a_shard_warns_and_that_of_another_model_does_not() -> None:
+def test_functional_operation_warns_for_a_shard_but_not_for_another_model() -> None:
     model, _ = simulate(2, pickled_layer, mark_experts)
     model.exchange = functional
     with pytest.warns(UserWarning, match=MESSAGE), torch.no_grad():

@@ -199,7 +199,7 @@ def test_one_rank_makes_dry_runs_before_and_inside_real_steps(rank: int, mode: M
     assert exchange.stats()["exchanges"] == 4
 
 
-def test_flops_are_those_of_the_real_call_with_no_grad_tensors() -> None:
+def test_flops_match_the_real_call_with_no_grad_tensors() -> None:
     def count(adapter: Adapter, device: str) -> int:
         exchange = Exchange(Ring, adapter)
         x = torch.ones(4, 4, device=device, requires_grad=True)

@@ -69,7 +69,7 @@ def test_private_group_does_not_change_the_names_of_later_groups(rank: int, tmp_
 
 
 @pytest.mark.ranks(1)
-def test_error_on_a_private_group_is_that_of_its_backend(tmp_path: Path) -> None:
+def test_private_group_raises_the_backend_error(tmp_path: Path) -> None:
     store = dist.FileStore(str(tmp_path / "store"))  # type: ignore[attr-defined]
     assert dist.group.WORLD is not None
     private = new_private_group(dist.group.WORLD, "gloo", store, "private", timedelta(seconds=10))

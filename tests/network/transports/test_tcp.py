@@ -164,7 +164,7 @@ def test_close_fails_only_the_messages_of_that_peer(
     check_ring([first, second])
 
 
-def test_send_is_repeated_if_the_kernel_lacks_buffers(
+def test_send_is_retried_if_the_kernel_is_out_of_buffers(
     connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     send = socket.socket.send
