@@ -247,7 +247,8 @@ MODEL_LEGEND = """\
 **The next table is a model, not a measurement of a real job.** A single process runs one rank's
 real host code for a call and its backward pass, along the code path for GPUs. Its envelopes are
 echoed straight back, and NCCL is replaced by a stub that does nothing. The times are lower bounds:
-they leave out the network, gloo, PyTorch's NCCL calls and waiting for other ranks."""
+they leave out the network, gloo, PyTorch's NCCL calls and waiting for other ranks. They vary by
+up to a factor of two between runs on our test machine, so focus on how they grow along each row."""
 
 
 def report() -> str:
