@@ -127,7 +127,11 @@ def test_breaking_out_on_one_rank_raises(sized: bool) -> None:
         with pytest.raises(ExchangeMismatch):
             exchange.shift(torch.ones(1))  # Only its step differs from the exchanges in the loop.
 
-    with pytest.raises(ExchangeMismatch, match=r"(?s)iteration 2.*even_steps loop\b.*same step"):
+    if sized:
+        hint = "If you break out of an even_steps loop, do it at the same step"
+    else:
+        hint = "All ranks must enter an even_steps loop together and leave it at the same step"
+    with pytest.raises(ExchangeMismatch, match=rf"(?s)iteration 2.*{hint}"):
         simulate(3, program)
 
 
