@@ -388,7 +388,7 @@ class StatusProbe:
         if count is None:  # The store is unavailable, so only the straggler's direct peers warn.
             is_chosen = straggler.rank == wait.peer
         else:
-            is_chosen = count <= reporting.MAX_WARNING_RANKS
+            is_chosen = reporting.is_first_to_warn(count)
         if is_chosen:
             self._log_wait(wait, straggler, waited)
 

@@ -38,12 +38,21 @@ def at_rank(where: Ranked) -> str:
     return f"(rank {where.rank} of {where.size})"
 
 
-def should_warn(rank: int, size: int) -> bool:
-    """Return whether ``rank`` is one of the few that log a problem seen by all ranks.
+def is_first_to_warn(count: int) -> bool:
+    """Return whether to log a problem that ``count`` ranks, including this one, have run into.
+
+    The ranks count themselves in the store. That way, the problem is logged no matter which ranks
+    it affects, but a large job doesn't log it a thousand times.
+    """
+    return count <= MAX_WARNING_RANKS
+
+
+def is_reporting_rank(rank: int, size: int) -> bool:
+    """Return whether ``rank`` is one of the few that give the details of a job-wide problem.
 
     We pick the first and last ranks, e.g. 0, 1, 62 and 63 out of 64. That way, some rank is still
     there to log the problem even if it was caused by an entire node or by the first rank on every
-    node.
+    node. For a problem that only some ranks may see, use :func:`is_first_to_warn` instead.
     """
     return min(rank, size - 1 - rank) < MAX_WARNING_RANKS / 2
 

@@ -19,7 +19,7 @@ import pytest
 
 from tests.support.hosts import Cluster
 
-pytestmark = pytest.mark.hosts
+pytestmark = [pytest.mark.hosts, pytest.mark.connection_paths("full_mesh")]  # No exchanges here.
 
 PORT = 4000
 

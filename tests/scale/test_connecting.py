@@ -6,6 +6,7 @@ sample of the cases runs. ``make test-scale ARGS=tests/scale/test_connecting.py`
 
 from __future__ import annotations
 
+import ctypes
 import os
 import re
 import signal
@@ -123,3 +124,24 @@ def test_survivors_name_a_rank_that_is_killed_while_connecting(
         for rank in set(range(SIZE)) - {victim}:
             output = job.output(rank)
             assert re.search(rf"PeerLost: rank {victim} exited", output), f"rank {rank}:\n{output}"
+
+
+def test_ranks_connect_to_a_root_that_held_the_gil_for_most_of_the_timeout() -> None:
+    """The kernel would retry a dropped connection request after 31 s, and then after 63 s."""
+
+    def program() -> None:
+        dist.init_process_group("gloo")
+        ring = Exchange(Ring, RawDDPAdapter(), timeout=60)
+        ring.shift(torch.ones(1))
+        dist.barrier()
+        if ring.rank == 0:
+            ctypes.PyDLL(None).sleep(43)
+        else:
+            time.sleep(ring.rank / 8)  # The early ranks must leave room for the late ones.
+        gathered = ring.gather(torch.tensor([ring.rank]), dst=0)
+        if ring.rank == 0:
+            assert gathered is not None
+            assert gathered.tolist() == list(range(SIZE))
+
+    with large_job(program, SIZE) as job:
+        job.check(2 * TIMEOUT)

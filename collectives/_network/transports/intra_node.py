@@ -468,7 +468,8 @@ def connect(
         authenticate a peer.
 
     Raises:
-        RuntimeError: A rank timed out, or the store is unreachable.
+        ExchangeTimeout: A rank didn't respond in time.
+        RuntimeError: The store is unreachable.
         MalformedRecord: The store contains a value that no rank would write.
     """
     connector = _Connector(store, rank, sorted(ranks), timeout)
@@ -537,7 +538,7 @@ class _Connector:
             result = None
         write_record(self._store, f"{name}/{self._rank}", result)
 
-        keys = [f"{name}/{rank}" for rank in self._ranks]
+        keys = {rank: f"{name}/{rank}" for rank in self._ranks}
         deadline = time.monotonic() + self._timeout
         records = read_records(
             self._store, keys, kind | None, deadline, rank=self._rank, num_pollers=len(keys)

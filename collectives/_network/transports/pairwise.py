@@ -14,6 +14,9 @@ their gloo addresses. Every rank listens on a port for this, and the ports are s
 This means that connecting doesn't need the store or the peer's main thread. If a peer is late, we
 wait for it in the exchange itself, just like in a small job. If it has exited, the connection is
 refused. These ports are only used for addresses. All other messages go over gloo.
+
+The sender keeps its socket open until the peer acknowledges the address. If the peer is holding the
+GIL, that socket waits in its listen backlog, and the kernel closes it if the peer exits.
 """
 
 from __future__ import annotations
@@ -21,6 +24,7 @@ from __future__ import annotations
 import errno
 import os
 import secrets
+import selectors
 import socket
 import threading
 import time
@@ -39,9 +43,9 @@ from ..._protocol.transport import ConnectionLostError, TransportTimeoutError
 from ..._runtime.store import describe_key, read_records, wait_for_keys
 from ..._runtime.timeouts import start_daemon
 from ..._utils.torch_internals import new_gloo_backend
-from ...errors import MalformedRecord, PeerLost
+from ...errors import PeerLost
 from .gloo import BARRIER_TAG
-from .nics import SocketAddress, family_of
+from .nics import SocketAddress
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -54,13 +58,17 @@ if TYPE_CHECKING:
 _MAX_MESSAGE_BYTES = 4 << 10
 _MAX_DIRECTORY_BYTES = 64 << 20
 _SPARE_FILES = 2  # One descriptor for our message to the peer, and one for its message to us.
-_NETWORK_ERRORS = (errno.ETIMEDOUT, errno.EHOSTUNREACH, errno.ENETUNREACH)
+_MAX_IDLE_SOCKETS = 32  # Incoming connections that haven't sent anything yet.
+_ACKNOWLEDGMENT = b"A"
+_NETWORK_ERRORS = (errno.EHOSTUNREACH, errno.ENETUNREACH)
 # Each exchange enforces its own timeout, so gloo's must never expire first.
 _GLOO_TIMEOUT = timedelta(days=1)
 
 # All durations are in seconds.
 _CHECK_INTERVAL = 0.02
 _PROBE_INTERVAL = 0.5
+# The kernel's own retries back off, so they could come a minute after the network has recovered.
+_CONNECT_TIMEOUT = 4.0
 
 
 class _Directory(NamedTuple):
@@ -83,12 +91,14 @@ class _PairStore(Store):
     """The store that gloo uses to connect one pair. Whatever one rank sets is sent to the other.
 
     Attributes:
+        is_delivered: Whether the peer has acknowledged this rank's gloo address.
         finished: Set once the connection attempt succeeds or fails.
         error: Why it failed, if it did.
     """
 
     def __init__(self, send: Callable[[str, bytes], None], closed: threading.Event) -> None:
         super().__init__()
+        self.is_delivered = False
         self.finished = threading.Event()
         self.error: Exception | None = None
         self._send = send
@@ -106,6 +116,7 @@ class _PairStore(Store):
         """Set a key on both ranks."""
         self.put(key, value)
         self._send(key, value)
+        self.is_delivered = True
 
     def get(self, key: str) -> bytes:
         """Wait for a key and return its value."""
@@ -146,9 +157,7 @@ class PairwiseBackend:
         self._size = size
         self._device = device
         self._on_connect = on_connect
-        self._listener = socket.create_server((address, 0), family=family_of(address), backlog=size)
-        self._listener.settimeout(None)
-        self._local_address = SocketAddress(address, self._listener.getsockname()[1])
+        self._listener, self._local_address = _listen(address, backlog=size)
         self._directory = _Directory("", [])
         self._has_started = False
         self._pairs: dict[int, _PairStore] = {}
@@ -170,7 +179,7 @@ class PairwiseBackend:
         """Stop listening, and give up on the pairs that are still connecting."""
         self._closed.set()
         with suppress(OSError):
-            self._listener.shutdown(socket.SHUT_RDWR)  # Unlike close(), this interrupts accept().
+            self._listener.shutdown(socket.SHUT_RDWR)  # Unlike close(), this wakes up _serve().
         self._listener.close()
         with self._lock:
             self._pairs = {}  # They form a reference cycle, which would keep gloo's sockets open.
@@ -185,7 +194,7 @@ class PairwiseBackend:
         rank.
         """
         self._directory = self._share_ports(store, deadline)
-        start_daemon(self._accept, "collectives-listener")
+        start_daemon(self._serve, "collectives-listener")
         for peers in dissemination(self._rank, self._size):
             works = [(peer, work) for peer in peers for work in self._post_barrier(peer, deadline)]
             for peer, work in works:
@@ -197,7 +206,10 @@ class PairwiseBackend:
             self.connect(peer, deadline)
         except (ConnectionLostError, TransportTimeoutError) as error:
             # At this stage, we can't tell whether the peer exited or a firewall is blocking it.
-            raise RuntimeError(f"rank {peer} exited or is unreachable") from error
+            node = self._directory.listeners[peer].address
+            raise RuntimeError(
+                f"rank {peer} exited, or a firewall is blocking connections to its node ({node})"
+            ) from error
         sent, received = torch.zeros(2, 1, dtype=torch.uint8, device="cpu")
         return [self.recv([received], peer, BARRIER_TAG), self.send([sent], peer, BARRIER_TAG)]
 
@@ -214,13 +226,13 @@ class PairwiseBackend:
         """Send our port to rank 0, which publishes all the ports using a few bytes per rank."""
         records.write_record(store, f"port/{self._rank}", self._local_address)
         if self._rank == 0:
-            keys = [f"port/{rank}" for rank in range(self._size)]
+            keys = {rank: f"port/{rank}" for rank in range(self._size)}
             listeners = read_records(store, keys, SocketAddress, deadline, rank=0, num_pollers=1)
             directory = _Directory(secrets.token_hex(16), listeners)
             store.set("ports", zlib.compress(records.encode(directory)))  # type: ignore[arg-type]
             return directory
 
-        wait_for_keys(store, ["ports"], deadline, num_pollers=self._size)
+        wait_for_keys(store, {0: "ports"}, deadline, rank=self._rank, num_pollers=self._size)
         data = store.get("ports")
         with suppress(zlib.error):  # parse() reports data that isn't compressed.
             data = zlib.decompressobj().decompress(data, _MAX_DIRECTORY_BYTES)
@@ -249,7 +261,8 @@ class PairwiseBackend:
             if time.monotonic() > deadline:
                 raise TransportTimeoutError
             # gloo would wait forever for a peer that exited right after sending its address.
-            if time.monotonic() > next_probe:
+            # Don't probe any earlier, or the probes would fill a stalled peer's backlog.
+            if pair.is_delivered and time.monotonic() > next_probe:
                 if self._is_lost(peer):
                     raise ConnectionLostError(peer)
                 next_probe = time.monotonic() + _PROBE_INTERVAL
@@ -299,35 +312,83 @@ class PairwiseBackend:
                 stack.callback(os.close, os.dup(self._listener.fileno()))
 
     def _send_key(self, peer: int, key: str, value: bytes) -> None:
+        """Send a key to ``peer``, retrying until it's acknowledged."""
         message = _Message(self._directory.token, self._rank, key, value.hex())
-        while not self._closed.is_set():
-            try:
-                with socket.create_connection(self._directory.listeners[peer], None) as sock:
-                    sock.sendall(records.encode(message))
-                    # close() isn't enough if a DataLoader worker was just forked with this socket.
-                    sock.shutdown(socket.SHUT_WR)
-                    return
-            except OSError as error:
-                # The network worked at startup, so it may recover before the exchange times out.
-                if not (self._has_started and error.errno in _NETWORK_ERRORS):
-                    raise
-            self._closed.wait(_PROBE_INTERVAL)
+        while not self._try_to_send(peer, message):
+            if self._closed.wait(_PROBE_INTERVAL):
+                raise ConnectionAbortedError
 
-    def _accept(self) -> None:
+    def _try_to_send(self, peer: int, message: _Message) -> bool:
+        """Return whether ``peer`` acknowledged the message. Raise if retrying wouldn't help."""
+        listener = self._directory.listeners[peer]
+        try:
+            with socket.create_connection(listener, _CONNECT_TIMEOUT) as sock:
+                sock.sendall(records.encode(message))
+                while not self._closed.is_set():
+                    if _wait_until_readable([sock]):
+                        return sock.recv(1) == _ACKNOWLEDGMENT
+        except (TimeoutError, ConnectionResetError, BrokenPipeError):
+            pass  # If the peer has exited, the next attempt will be refused.
+        except OSError as error:
+            # The network worked at startup, so it may recover before the exchange times out.
+            if not (self._has_started and error.errno in _NETWORK_ERRORS):
+                raise
+        return False
+
+    # ---- the listener thread ---------------------------------------------------------------------
+
+    def _serve(self) -> None:
+        """Receive keys from other ranks. Anyone can connect, so never block on a single socket."""
+        idle: list[socket.socket] = []  # Oldest first.
         while not self._closed.is_set():
-            try:
-                sock, _ = self._listener.accept()
-            except OSError:  # If we're out of descriptors, connect() will report it.
-                self._closed.wait(_CHECK_INTERVAL)
-                continue
-            start_daemon(partial(self._receive_key, sock), "collectives-connect")
+            for sock in _wait_until_readable([self._listener, *idle]):
+                if sock is self._listener:
+                    self._accept(idle)
+                else:
+                    idle.remove(sock)
+                    self._receive_key(sock)
+            if len(idle) > _MAX_IDLE_SOCKETS:
+                idle.pop(0).close()  # If this was a slow rank, it will send its key again.
+        for sock in idle:
+            sock.close()
+
+    def _accept(self, idle: list[socket.socket]) -> None:
+        try:
+            sock, _ = self._listener.accept()
+        except OSError:  # If we're out of descriptors, connect() will report it.
+            self._closed.wait(_CHECK_INTERVAL)
+        else:
+            idle.append(sock)
 
     def _receive_key(self, sock: socket.socket) -> None:
         """Read one message, ignoring probes (which are empty) and anything without our token."""
-        with suppress(OSError, ValueError, MalformedRecord), sock:
-            sock.settimeout(None)
-            data = sock.recv(_MAX_MESSAGE_BYTES, socket.MSG_WAITALL)
+        # If the message is incomplete or we can't start a thread, the sender will try again.
+        with suppress(OSError, ValueError, RuntimeError), sock:
+            data = sock.recv(_MAX_MESSAGE_BYTES)
             message = records.parse(_Message, data, "a gloo address")
             if message.token == self._directory.token and 0 <= message.sender < self._size:
                 value = bytes.fromhex(message.value)
                 self._start_pair(message.sender).put(message.key, value)
+                sock.send(_ACKNOWLEDGMENT, socket.MSG_NOSIGNAL)
+
+
+def _listen(address: str, backlog: int) -> tuple[socket.socket, SocketAddress]:
+    """Listen on a free port, and return the socket and the address for peers to connect to."""
+    # A link-local address such as fe80::1%eth0 needs its interface's index, so look that up.
+    family, *_, endpoint = socket.getaddrinfo(address, 0, type=socket.SOCK_STREAM)[0]
+    listener = socket.create_server(endpoint, family=family, backlog=backlog)
+    listener.settimeout(0)
+    ip, _, interface = address.partition("%")
+    if interface:  # Like gloo, send the index, since the name may differ across nodes.
+        address = f"{ip}%{endpoint[-1]}"
+    return listener, SocketAddress(address, listener.getsockname()[1])
+
+
+def _wait_until_readable(sockets: list[socket.socket]) -> list[socket.socket]:
+    """Wait briefly for data, a connection or a hangup, and return the sockets that have one."""
+    # Unlike select(), poll() supports descriptors above 1,023.
+    with selectors.PollSelector() as selector:
+        with suppress(ValueError):  # Another thread closed the listener.
+            for sock in sockets:
+                selector.register(sock, selectors.EVENT_READ, data=sock)
+        return [key.data for key, _ in selector.select(_PROBE_INTERVAL)]

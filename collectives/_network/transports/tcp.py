@@ -333,7 +333,7 @@ def _connect_all(store: Store, rank: int, size: int, deadline: float) -> dict[in
     family = family_of(address)
 
     def ports_of(peer: int) -> _Ports:
-        keys = [f"ports/{peer}"]
+        keys = {peer: f"ports/{peer}"}
         ports: _Ports = read_records(store, keys, _Ports, deadline, rank=rank, num_pollers=size)[0]
         return ports
 

@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import resource
+import signal
 import socket
 import sys
+import threading
 import time
+import weakref
 from collections.abc import Callable
+from contextlib import ExitStack, suppress
 from typing import Any
 from unittest import mock
 
@@ -17,20 +22,20 @@ import torch.distributed as dist
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring
-from collectives._network.transports import gloo, host
+from collectives._network.transports import gloo, host, pairwise
 from collectives._network.transports.links import Links
 from collectives._network.transports.pairwise import PairwiseBackend, _Message
 from collectives._protocol.records import encode
+from collectives._protocol.transport import TransportTimeoutError
 from collectives.errors import ContextError, ExchangeMismatch, ExchangeTimeout, PeerLost
 from tests.support.connecting import run_at
 from tests.support.systems import needs_linux
 
-pytestmark = needs_linux("pairwise connections")
+pytestmark = [needs_linux("pairwise connections"), pytest.mark.connection_paths("pairwise")]
 
 
 @pytest.fixture(autouse=True)
-def as_a_large_job(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(host, "MAX_FULL_MESH_SIZE", 1)
+def over_gloo(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COLLECTIVES_SAME_HOST", "off")
 
 
@@ -183,6 +188,78 @@ def test_strangers_cannot_start_a_connection_or_block_the_listener(rank: int) ->
         assert opposite not in backend._pairs
         dist.barrier()
         assert ring.shift(torch.tensor(rank), 2) == opposite
+
+
+def count_descriptors() -> int:
+    return len(os.listdir("/proc/self/fd"))  # noqa: PTH208
+
+
+@pytest.mark.ranks(4)
+def test_idle_connections_take_no_threads_and_few_descriptors(rank: int) -> None:
+    ring = started_ring()
+    listener = transport_of(ring)._pairwise._local_address
+    dist.barrier()
+    threads = set(threading.enumerate())
+    descriptors = count_descriptors()
+    with ExitStack() as strangers:
+        for _ in range(100):
+            strangers.enter_context(socket.create_connection(listener))
+            with socket.create_connection(listener) as sock:  # Wait for the listener to catch up.
+                sock.sendall(b"?")
+                with suppress(ConnectionResetError):
+                    sock.recv(1)
+        assert set(threading.enumerate()) <= threads
+        assert count_descriptors() <= descriptors + 100 + pairwise._MAX_IDLE_SOCKETS + 1
+        dist.barrier()
+        assert ring.shift(torch.tensor(rank), 2) == (rank + 2) % 4
+
+
+@pytest.mark.ranks(4)
+def test_address_is_sent_again_if_the_peer_could_not_start_a_thread(rank: int) -> None:
+    ring = started_ring()
+    backend = transport_of(ring)._pairwise
+    if rank == 2:
+        outcomes = [RuntimeError("can't start new thread"), mock.DEFAULT]
+        mock.patch.object(
+            pairwise, "start_daemon", wraps=pairwise.start_daemon, side_effect=outcomes
+        ).start()
+    dist.barrier()
+    if rank == 0:
+        backend.connect(2, time.monotonic() + 20)
+    dist.barrier()
+    assert ring.shift(torch.tensor(rank), 2) == (rank + 2) % 4
+
+
+@pytest.mark.ranks(4)
+def test_waiting_for_a_stalled_peer_takes_one_place_in_its_backlog(rank: int) -> None:
+    """If we filled the backlog, other ranks could time out even after the peer had recovered."""
+    ring = started_ring()
+    pid = torch.tensor(os.getpid())
+    dist.broadcast(pid, src=2)
+    if rank == 0:
+        mock.patch.object(pairwise, "_PROBE_INTERVAL", 0.01).start()
+        connect = mock.patch.object(socket, "create_connection", wraps=socket.create_connection)
+        os.kill(int(pid), signal.SIGSTOP)
+        with connect as connections, pytest.raises(TransportTimeoutError):
+            transport_of(ring).connect(2, time.monotonic() + 0.5)
+        os.kill(int(pid), signal.SIGCONT)
+        assert connections.call_count == 1
+    dist.barrier()
+    assert ring.shift(torch.tensor(rank), 2) == (rank + 2) % 4
+
+
+@pytest.mark.ranks(2)
+def test_closed_backend_is_freed_without_the_garbage_collector() -> None:
+    """Until it's freed, gloo's sockets stay open."""
+    gc.disable()
+    ring = started_ring()
+    backend = weakref.ref(transport_of(ring)._pairwise)
+    dist.barrier()
+    ring._endpoint.communicator.connection.release("finished")
+    deadline = time.monotonic() + 10
+    while backend() is not None and time.monotonic() < deadline:
+        time.sleep(0.01)  # The listener thread has to exit first.
+    assert backend() is None
 
 
 @pytest.mark.parametrize("spare", [0, 2])

@@ -208,6 +208,7 @@ def test_neither_finished_messages_nor_probes_keep_their_tensors(connect: Connec
     assert [reference() for reference in references] == [None] * 3
 
 
+@pytest.mark.connection_paths("full_mesh")  # These sockets have no other path.
 @pytest.mark.ranks(2)
 def test_rank_may_vanish_right_after_its_last_exchange(
     rank: int, monkeypatch: pytest.MonkeyPatch
@@ -303,6 +304,7 @@ def test_longest_timeout_is_accepted(store: Store) -> None:
         work.wait(timedelta(seconds=1e8))
 
 
+@pytest.mark.connection_paths("full_mesh")  # These sockets have no other path.
 @pytest.mark.ranks(2, 3)
 def test_multiple_nodes_get_a_clear_error(rank: int, monkeypatch: pytest.MonkeyPatch) -> None:
     use_transport("sockets", monkeypatch)
@@ -315,6 +317,7 @@ def test_multiple_nodes_get_a_clear_error(rank: int, monkeypatch: pytest.MonkeyP
     dist.barrier()  # The user's group still works.
 
 
+@pytest.mark.connection_paths("full_mesh")  # These sockets have no other path.
 @pytest.mark.ranks(2)
 def test_connection_failure_does_not_blame_gloo(rank: int, monkeypatch: pytest.MonkeyPatch) -> None:
     use_transport("sockets", monkeypatch)
@@ -326,6 +329,7 @@ def test_connection_failure_does_not_blame_gloo(rank: int, monkeypatch: pytest.M
     dist.barrier()
 
 
+@pytest.mark.connection_paths("full_mesh")  # These sockets have no other path.
 @pytest.mark.ranks(2)
 def test_rank_that_vanishes_before_its_first_exchange_is_named_at_the_timeout(
     rank: int, monkeypatch: pytest.MonkeyPatch
