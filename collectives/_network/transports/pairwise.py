@@ -60,6 +60,7 @@ _MAX_DIRECTORY_BYTES = 64 << 20
 _SPARE_FILES = 2  # One descriptor for our message to the peer, and one for its message to us.
 _MAX_IDLE_SOCKETS = 32  # Incoming connections that haven't sent anything yet.
 _ACKNOWLEDGMENT = b"A"
+_EXITED = "rank {} exited while the ranks were connecting. Check its logs."
 _NETWORK_ERRORS = (errno.EHOSTUNREACH, errno.ENETUNREACH)
 # Each exchange enforces its own timeout, so gloo's must never expire first.
 _GLOO_TIMEOUT = timedelta(days=1)
@@ -211,7 +212,10 @@ class PairwiseBackend:
                 f"rank {peer} exited, or a firewall is blocking connections to its node ({node})"
             ) from error
         sent, received = torch.zeros(2, 1, dtype=torch.uint8, device="cpu")
-        return [self.recv([received], peer, BARRIER_TAG), self.send([sent], peer, BARRIER_TAG)]
+        try:
+            return [self.recv([received], peer, BARRIER_TAG), self.send([sent], peer, BARRIER_TAG)]
+        except RuntimeError as error:
+            raise PeerLost(_EXITED.format(peer)) from error
 
     def _wait_at_barrier(self, peer: int, work: dist.Work, deadline: float) -> None:
         try:
@@ -219,8 +223,7 @@ class PairwiseBackend:
         except RuntimeError as error:
             if time.monotonic() > deadline:
                 raise
-            text = f"rank {peer} exited while the ranks were connecting. Check its logs."
-            raise PeerLost(text) from error
+            raise PeerLost(_EXITED.format(peer)) from error
 
     def _share_ports(self, store: Store, deadline: float) -> _Directory:
         """Send our port to rank 0, which publishes all the ports using a few bytes per rank."""

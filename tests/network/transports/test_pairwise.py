@@ -102,6 +102,28 @@ def test_rank_that_exits_in_the_startup_barrier_is_named(rank: int) -> None:
         started_ring()
 
 
+@pytest.mark.ranks(2)
+def test_rank_that_exits_before_the_startup_barrier_is_named(rank: int) -> None:
+    def exit_once_both_are_connected() -> None:
+        dist.barrier()
+        os._exit(0)
+
+    connect = PairwiseBackend.connect
+
+    def connect_and_let_the_peer_exit(backend: PairwiseBackend, *arguments: Any) -> None:
+        connect(backend, *arguments)
+        dist.barrier()
+        while not gloo.is_closed(backend, 1):
+            time.sleep(0.01)
+
+    if rank == 1:
+        run_at("after connecting", exit_once_both_are_connected)
+    else:
+        mock.patch.object(PairwiseBackend, "connect", connect_and_let_the_peer_exit).start()
+    with pytest.raises(PeerLost, match="rank 1 exited while the ranks were connecting"):
+        started_ring()
+
+
 @pytest.mark.ranks(3)
 def test_small_group_in_a_large_job_opens_no_store_connection(
     rank: int, monkeypatch: pytest.MonkeyPatch
