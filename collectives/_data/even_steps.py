@@ -72,10 +72,11 @@ def even_steps(
     Some stateful loaders and ``IterableDataset`` classes only start a new epoch once they're
     exhausted. So with ``mode="min_size"``, if the loader or its dataset has ``load_state_dict``,
     each rank reads and discards its extra batches at the end of the loop. This can be slow if the
-    lengths differ a lot. For torchdata's ``StatefulDataLoader``, it's only necessary if the dataset
-    is one of these stateful ``IterableDataset`` classes. Data without a length might be infinite,
-    so it's never read to the end. In that case, you get a warning for a stateful loader other than
-    torchdata's, but not for a stateful dataset.
+    lengths differ a lot, but the ranks check with each other after every batch, so the timeout only
+    has to cover one batch. For torchdata's ``StatefulDataLoader``, draining is only necessary if
+    the dataset is one of these stateful ``IterableDataset`` classes. Data without a length might be
+    infinite, so it's never read to the end. In that case, you get a warning for a stateful loader
+    other than torchdata's, but not for a stateful dataset.
 
     The extra batches are only drained if the loop runs to the end. A Lightning Trainer stops after
     ``len()`` batches without exhausting the iterator, with or without ``even_steps``.
@@ -252,16 +253,26 @@ class _EvenSteps:
             self._drain(batches, has_more=batch is not _EXHAUSTED, is_finished=is_finished)
 
     def _drain(self, batches: Iterator[Any], *, has_more: bool, is_finished: bool) -> None:
-        """Exhaust a stateful loader or dataset. Some won't start a new epoch otherwise."""
+        """Exhaust a stateful loader or dataset. Some won't start a new epoch otherwise.
+
+        All ranks must call this, even if they have nothing to drain.
+        """
         loader = self.__wrapped__
         length = loader_length(loader)
         is_stateful = hasattr(loader, "load_state_dict") and not is_finished
         has_stateful_dataset = self._is_stream and hasattr(loader.dataset, "load_state_dict")
-        if length != _UNSIZED:
-            if has_more and (is_stateful or has_stateful_dataset):
-                for _ in islice(batches, length):
-                    pass
-        elif is_stateful and self._exchange.rank == 0 and self._exchange.size > 1:
+        extra_batches: Iterator[Any] = iter(())
+        if length != _UNSIZED and has_more and (is_stateful or has_stateful_dataset):
+            extra_batches = islice(batches, length)  # Even data with a len() may be endless.
+        # Synchronize after every batch. If the other ranks moved on, their next exchange would have
+        # to wait for the entire drain, and could time out.
+        are_all_drained = False
+        while not are_all_drained:
+            is_drained = next(extra_batches, _EXHAUSTED) is _EXHAUSTED
+            are_all_drained = bool(self._agree("draining", int(is_drained)))
+
+        exchange = self._exchange
+        if length == _UNSIZED and is_stateful and exchange.rank == 0 and exchange.size > 1:
             warnings.warn(
                 f"even_steps: {type(loader).__name__} is stateful but has no len(), so it"
                 " may be endless and we don't read it to the end on ranks with extra batches. If"
