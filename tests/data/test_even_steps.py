@@ -29,6 +29,7 @@ from collectives.errors import (
 )
 from collectives.testing import Simulation, simulate
 from tests.support import accelerator
+from tests.support.simulated_nccl import sent_envelopes
 
 Mode = Literal["min_size", "max_size"]
 
@@ -446,6 +447,42 @@ def test_stateful_dataset_with_extra_batches_starts_a_new_epoch(use_torchdata: b
 
     epochs = [[(epoch, index) for index in range(3)] for epoch in range(3)]
     assert simulate(3, program) == [epochs] * 3
+
+
+def test_no_rank_waits_for_more_than_one_drained_batch() -> None:
+    """Otherwise, a long drain would make the other ranks time out."""
+    exchanges_at_read = []
+
+    def program(adapter: Adapter) -> None:
+        exchange = Exchange(Ring, adapter)
+
+        def read(batch: object) -> object:
+            if exchange.rank == 1:
+                exchanges_at_read.append(sent_envelopes(exchange).total())
+            return batch
+
+        dataset = RewindingDataset((2, 9, 4)[exchange.rank])
+        loader = DataLoader(dataset, batch_size=None, collate_fn=read)
+        assert list(even_steps(loader, exchange)) == [(0, 0), (0, 1)]
+        assert dataset.epoch == 1
+
+    simulate(3, program)
+    assert len(set(exchanges_at_read)) == len(exchanges_at_read) == 9
+
+
+def test_drain_of_endless_data_stops_after_its_length() -> None:
+    class Endless(SizedRewinding):
+        def __iter__(self) -> Iterator[tuple[int, int]]:
+            for step in range(2 * self.length):
+                yield 0, step
+            raise AssertionError("the drain ignored len()")
+
+    def program(adapter: Adapter) -> list[tuple[int, int]]:
+        exchange = Exchange(Ring, adapter)
+        loader = Endless(5) if exchange.rank else SizedRewinding(2)
+        return list(even_steps(loader, exchange))
+
+    assert simulate(2, program) == [[(0, 0), (0, 1)]] * 2
 
 
 def test_stateful_loader_without_a_length_warns_instead_of_being_drained() -> None:

@@ -161,6 +161,21 @@ def test_other_ranks_receive_no_rows() -> None:
         assert (exchange.stats()["bytes_received"] > 50_000) == (exchange.rank == 1)
 
 
+@pytest.mark.parametrize("dst", [0, 4])
+def test_rows_are_only_relayed_along_their_path_to_dst(dst: int) -> None:
+    """With 7 ranks, the two that are 3 away from ``dst`` each relay one neighbor's row."""
+    row_bytes = 100_000
+
+    def program(adapter: Adapter) -> int:
+        exchange = Exchange(Ring, adapter)
+        rows = torch.ones(1, row_bytes, dtype=torch.uint8)
+        gather_samples([rows], exchange, ids=[exchange.rank], dst=dst)
+        return int(exchange.stats()["bytes_received"] // row_bytes)
+
+    rows_received = simulate(7, program)
+    assert rows_received[dst:] + rows_received[:dst] == [6, 0, 0, 1, 1, 0, 0]
+
+
 @pytest.mark.parametrize("dst", [-1, 2, True, 0.0, "0"])
 def test_a_bad_dst_raises_before_anything_is_sent(dst: Any) -> None:
     @on_ranks(2)

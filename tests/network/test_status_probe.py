@@ -223,6 +223,19 @@ def test_without_the_store_the_ranks_next_to_the_straggler_warn(
     assert "Rank 6 has waited" in message
 
 
+def test_only_a_much_longer_wait_warns_again(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(status_probe, "WARN_AFTER", 2.0)
+    job = Job(2)
+    totals = []
+    for seconds in (3, 19, 22):
+        job.block(0, 1)
+        job.run(seconds)
+        totals.append(len(caplog.messages))
+    assert totals == [1, 1, 2]
+
+
 def test_late_reply_is_not_logged_as_an_unreachable_rank(caplog: pytest.LogCaptureFixture) -> None:
     job = chain(2)
     job.run(7)
