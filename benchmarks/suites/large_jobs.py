@@ -11,7 +11,7 @@ import math
 import time
 from collections.abc import Callable, Sequence
 from statistics import median, median_low
-from typing import TYPE_CHECKING, NamedTuple, cast
+from typing import NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -19,9 +19,7 @@ from torch import Tensor
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring
-from collectives._protocol.envelope import _DETAILS_START, _DIGESTS, _RUN
-from collectives._protocol.transport import Message, Work, memory_of
-from collectives.testing import SimulatedAdapter
+from tests.support.echo import BATCH_SIZE, echo_ring
 from tests.support.hosts import (
     Cluster,
     LocalHost,
@@ -30,12 +28,8 @@ from tests.support.hosts import (
     missing_requirement,
     record,
 )
-from tests.support.simulated_nccl import use_simulated_nccl
 
 from ..harness import NotMeasuredError, format_table
-
-if TYPE_CHECKING:
-    from collectives.testing._world import SimulatedTransport
 
 # ---- Startup, on real processes ------------------------------------------------------------------
 
@@ -116,7 +110,6 @@ def startup_table() -> str:
 # ---- Modeled host time per call ------------------------------------------------------------------
 
 MODELED_SIZES = (8, 128, 1024, 16_384)
-BATCH_SIZE = 4
 WARM_UP_CALLS = 3
 ROUNDS = 7
 CALLS_PER_ROUND = 20
@@ -144,70 +137,9 @@ CASES = {
 }
 
 
-def _fill_sizes(tensor: Tensor) -> Tensor:
-    """If the tensor is shape discovery's table of sizes, give every rank the same batch size."""
-    if tensor.dtype == torch.int64:
-        tensor.fill_(BATCH_SIZE)
-    return tensor
-
-
-class EchoTransport:
-    """A transport for rank 0 whose peers instantly reply with a copy of its own envelope."""
-
-    rank = 0
-
-    def __init__(self, size: int) -> None:
-        self.size = size
-        self._envelopes: dict[int, bytes] = {}
-
-    def connect(self, peer: int, deadline: float) -> None:
-        """Do nothing."""
-
-    def send_envelope(
-        self, peer: int, header: bytes, payload: Sequence[Tensor], *_: object, **__: object
-    ) -> None:
-        """Prepare the peer's reply, which sends what we expect and expects what we send."""
-        sends, receives = _DIGESTS.unpack_from(header, _RUN.size)
-        reply = [header[: _RUN.size], _DIGESTS.pack(receives, sends), header[_DETAILS_START:]]
-        data = [_fill_sizes(tensor.clone()) for tensor in payload]
-        self._envelopes[peer] = b"".join([*reply, *map(memory_of, data)])
-
-    def receive_envelope(self, peer: int, *_: object) -> bytes:
-        """Return the peer's reply to the last envelope."""
-        return self._envelopes.pop(peer)
-
-    def post(self, messages: Sequence[Message], _label: object) -> list[Work]:
-        """Fill in the replies for shape discovery, without moving any other data."""
-        for message in messages:
-            if message.receive:
-                _fill_sizes(message.tensor)
-        return []
-
-    def may_receive_early(self, _peer: int) -> bool:
-        """Allow receives to be posted early, like the gloo transport does."""
-        return True
-
-    def may_verify_late(self) -> bool:
-        """Return ``False``, since envelopes can't be verified late on GPUs either."""
-        return False
-
-    def waiting_order(self, peers: Sequence[int]) -> list[int]:
-        """Return the peers in the given order."""
-        return list(peers)
-
-    def alive(self) -> bool:
-        """Return ``True``."""
-        return True
-
-    def abort(self, error: Exception) -> None:
-        """Do nothing, since no call ever waits."""
-
-
 def host_time(case: Case, size: int) -> float:
     """Return the CPU seconds that one rank spends on a call and its backward pass."""
-    adapter = SimulatedAdapter(cast("SimulatedTransport", EchoTransport(size)))
-    exchange = Exchange(Ring, adapter)
-    use_simulated_nccl(exchange, moves_data=False)
+    exchange = echo_ring(size)
     x = torch.ones(BATCH_SIZE * (size if case.splits_input else 1), requires_grad=True)
     # If our fake peers cause the output to have the wrong size, autograd will reject this gradient.
     gradient = torch.ones(BATCH_SIZE * (size if case.concatenates else 1))

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import json
 from functools import lru_cache
+from itertools import accumulate, pairwise
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
@@ -111,9 +112,13 @@ def gather_integers(
     values: Sequence[int] = (),
     group: Group | None = None,
 ) -> list[list[int]]:
-    """Return every rank's ``values``, which must be non-negative and have the same length.
+    """Gather each of ``values`` into a list with one item per rank.
 
-    Without ``values``, this only checks that the ranks agree on ``call_key``.
+    For example, if two ranks pass ``[1, 2]`` and ``[3, 4]``, both get ``[[1, 3], [2, 4]]``. In a
+    large job, returning one list per rank would keep triggering the garbage collector.
+
+    The values must be non-negative, and all ranks must pass the same number of them. Without
+    ``values``, this only checks that the ranks agree on ``call_key``.
     """
     group = group or full_group(exchange.topology, exchange.rank)
     # Each rank fills in its own row and leaves the rest zero, so taking the max gathers all rows.
@@ -121,11 +126,12 @@ def gather_integers(
     table = np.zeros(shape, dtype=np.int64)
     table[group.position] = values
     local_row = table[group.position].tolist()
-    rows: list[list[int]] = all_reduce_max(exchange, group, call_key, table).tolist()
-    if rows[group.position] != local_row:
+    table = all_reduce_max(exchange, group, call_key, table)
+    if table[group.position].tolist() != local_row:
         problem = "another rank changed this rank's sizes"
         raise reject_metadata(exchange, call_key.operation, problem)
-    return rows
+    columns: list[list[int]] = table.T.tolist()
+    return columns
 
 
 @runs_on_host
@@ -184,22 +190,19 @@ def gather_bytes(
     group = group or full_group(exchange.topology, exchange.rank)
     operation = call_key.operation
     _check_local_length(exchange, operation, message)
-    rows = gather_integers(exchange, call_key, [len(message)], group)
+    (lengths,) = gather_integers(exchange, call_key, [len(message)], group)
+    _check_announced_length(exchange, operation, max(lengths))
 
     # The messages are laid end to end. As in gather_integers, each rank fills in only its slot.
-    slots = []
-    total = 0
-    for (length,) in rows:
-        _check_announced_length(exchange, operation, length)
-        slots.append(slice(total, total + length))
-        total += length
+    offsets = [0, *accumulate(lengths)]
+    total = offsets[-1]
     spec = Spec((total,), torch.uint8)
     check_allocation(exchange, operation, [spec], [_CPU])
     combined = np.zeros(total, dtype=np.uint8)
-    local_slot = slots[group.position]
+    local_slot = slice(offsets[group.position], offsets[group.position + 1])
     combined[local_slot] = _to_array(message)
     combined = all_reduce_max(exchange, group, call_key, combined)
-    return [combined[slot].tobytes() for slot in slots]
+    return [combined[start:stop].tobytes() for start, stop in pairwise(offsets)]
 
 
 def gather_json(

@@ -35,7 +35,7 @@ def relay_gather(exchange: ExchangeBase, name: str, x: Tensor, dst: int | None) 
     """
     rank = exchange.rank
     size = exchange.size
-    lengths = [length for (length,) in gather_integers(exchange, CallKey(name), [len(x)])]
+    (lengths,) = gather_integers(exchange, CallKey(name), [len(x)])
     check_allocation(exchange, name, [resized(x, 0, sum(lengths))], [x.device])
 
     blocks = {rank: x}

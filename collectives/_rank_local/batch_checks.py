@@ -43,11 +43,11 @@ def compare_batches(
 
     # Group the ranks by replica position. Ranks with the same position lie along the shard axis and
     # together make up one copy of the model.
-    gathered = gather_integers(
+    positions, checksums = gather_integers(
         exchange, CallKey("compare_batches"), [placement.replicas.position, local_checksum]
     )
     models: defaultdict[int, dict[int, int]] = defaultdict(dict)
-    for rank, (position, value) in enumerate(gathered):
+    for rank, (position, value) in enumerate(zip(positions, checksums, strict=True)):
         if value:
             models[position][rank] = value
     for by_rank in models.values():
@@ -94,10 +94,10 @@ def compare_evaluation_batches(batch: object, selection: Selection, exchange: Ex
     if selection.axis is not None:
         group = find_group(exchange.topology, exchange.rank, selection.axis, "rank_local")
     local_checksum = _batch_checksum(batch, selection)
-    gathered = gather_integers(
+    (checksums,) = gather_integers(
         exchange, CallKey("compare_evaluation_batches"), [local_checksum], group
     )
-    if len({value for (value,) in gathered if value}) > 1:
+    if len({value for value in checksums if value}) > 1:
         warnings.warn(
             f"rank_local: ranks {list(group.ranks)} got different evaluation batches, but"
             ' samples="same". Any output that combines their shards will be wrong. Pass'

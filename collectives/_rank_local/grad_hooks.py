@@ -384,8 +384,8 @@ def init_independent_replicas(
         return
     # Heuristic: user-chosen seeds are small, while PyTorch's default seed is a random 64-bit value.
     is_seeded = torch.initial_seed() < 2**32
-    seeded_by_rank = gather_integers(exchange, CallKey(selection.operation), [is_seeded])
-    if [1] in seeded_by_rank:
+    (seeded_by_rank,) = gather_integers(exchange, CallKey(selection.operation), [is_seeded])
+    if any(seeded_by_rank):
         return
     checksums = list(tensor_checksums(dict(selection.module.named_parameters())).values())
     are_equal = is_equal_across_ranks(exchange, selection.operation, checksums)

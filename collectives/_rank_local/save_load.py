@@ -57,7 +57,7 @@ def write_checkpoint(
     full = gather_full_checkpoint(world, resharder, named, _find_scopes(local_state, state))
     finish = partial(write, full, path)
     run_on_all_ranks(world, "save_checkpoint", finish if world.rank == 0 else dict, CheckpointError)
-    steps = [other for (other,) in gather_integers(world, CallKey("save_checkpoint"), [step])]
+    (steps,) = gather_integers(world, CallKey("save_checkpoint"), [step])
     if len(set(steps)) == 1:
         local_state.warn_if_drifted()
     elif world.rank == 0:

@@ -186,8 +186,8 @@ class RankLocalState:
         selection.hide_from_ddp()
         check_same_tensors(shared_tensors(self.module), world)
         gradients.broadcast_from_first(world, selection.tensors(), placement.replicas.axes)
-        new_by_rank = gather_integers(world, CallKey(self.operation), [self.weights.is_new])
-        if all(is_new for (is_new,) in new_by_rank):
+        (new_by_rank,) = gather_integers(world, CallKey(self.operation), [self.weights.is_new])
+        if all(new_by_rank):
             warn_if_buffers_differ(selection, world)
             if self.independent:
                 init_independent_replicas(selection, world, init_sync=self._init_sync)

@@ -65,9 +65,8 @@ def world_exchange(device: torch.device) -> Exchange:
 def is_equal_across_ranks(exchange: Exchange, operation: str, value: object) -> bool:
     """Return whether all ranks passed the same JSON value. Only a checksum is sent."""
     checksum = zlib.crc32(json.dumps(value).encode())
-    return all(
-        other == [checksum] for other in gather_integers(exchange, CallKey(operation), [checksum])
-    )
+    (checksums,) = gather_integers(exchange, CallKey(operation), [checksum])
+    return all(other == checksum for other in checksums)
 
 
 def find_mismatched_items(

@@ -64,14 +64,14 @@ def is_replicated(
     group = group_along(exchange.topology, exchange.rank, axes, operation)
     call_key = CallKey(operation, format_arguments(**options))
     try:
-        checksums = gather_integers(exchange, call_key, [local_checksum], group)
+        (checksums,) = gather_integers(exchange, call_key, [local_checksum], group)
     except ExchangeError as error:
         error.args = (
             f"{error}\nAll ranks that split a sample must make this call. To run a converted model"
             " on one rank, use collectives.parallel.remove_parallelism(copy.deepcopy(model)).",
         )
         raise
-    return all(other == [local_checksum] for other in checksums)
+    return all(other == local_checksum for other in checksums)
 
 
 def check_same_sample(
@@ -189,8 +189,7 @@ def check_fsdp_mesh(
     group = group_along(exchange.topology, exchange.rank, axes, operation)
     call_key = CallKey(operation, format_arguments(check="device_mesh"))
     # Device meshes use global ranks, but the Exchange may cover only a subgroup.
-    gathered = gather_integers(exchange, call_key, [dist.get_rank()], group)
-    peers = [peer for (peer,) in gathered]
+    (peers,) = gather_integers(exchange, call_key, [dist.get_rank()], group)
     device_meshes = {p.device_mesh for p in sharded if p.requires_grad}
     for device_mesh in device_meshes:
         ranks = device_mesh.mesh.flatten().tolist()
