@@ -178,6 +178,9 @@ class _EvenSteps:
         # Whether len() might not match the actual number of batches. Once the ranks have agreed on
         # a length, this is True if that's the case on any rank.
         self._is_length_inexact = self._is_stream or hasattr(loader, "load_state_dict")
+        self._has_stateful_dataset = self._is_stream and hasattr(loader.dataset, "load_state_dict")
+        # Whether the loader may need draining. This also ends up True if it's True on any rank.
+        self._may_drain = self._has_stateful_dataset or hasattr(loader, "load_state_dict")
         if hasattr(loader, "state_dict") and hasattr(loader, "load_state_dict"):
             # Lightning detects these methods with a protocol check, which bypasses __getattr__.
             self.state_dict = loader.state_dict
@@ -249,7 +252,7 @@ class _EvenSteps:
                 batch = next(batches, _EXHAUSTED)
         # Make sure that resuming from a state saved now won't yield the batches we dropped.
         is_finished = mark_epoch_finished(batches)
-        if self._mode == "min_size":
+        if self._mode == "min_size" and self._may_drain:
             self._drain(batches, has_more=batch is not _EXHAUSTED, is_finished=is_finished)
 
     def _drain(self, batches: Iterator[Any], *, has_more: bool, is_finished: bool) -> None:
@@ -260,9 +263,8 @@ class _EvenSteps:
         loader = self.__wrapped__
         length = loader_length(loader)
         is_stateful = hasattr(loader, "load_state_dict") and not is_finished
-        has_stateful_dataset = self._is_stream and hasattr(loader.dataset, "load_state_dict")
         extra_batches: Iterator[Any] = iter(())
-        if length != _UNSIZED and has_more and (is_stateful or has_stateful_dataset):
+        if length != _UNSIZED and has_more and (is_stateful or self._has_stateful_dataset):
             extra_batches = islice(batches, length)  # Even data with a len() may be endless.
         # Synchronize after every batch. If the other ranks moved on, their next exchange would have
         # to wait for the entire drain, and could time out.
@@ -312,8 +314,9 @@ class _EvenSteps:
         # Raise any earlier failure here, since the advice added below wouldn't apply to it.
         exchange._endpoint.communicator.check_ready()
         call_key = CallKey("even_steps", format_arguments(mode=self._mode, topic=topic))
+        values = [count, self._is_length_inexact, self._may_drain]
         try:
-            minima, maxima = min_and_max(exchange, call_key, [count, self._is_length_inexact])
+            minima, maxima = min_and_max(exchange, call_key, values)
         except ExchangeError as error:
             error.args = (
                 f"{error}\nAll ranks must enter an even_steps loop together and leave it at the"
@@ -322,8 +325,9 @@ class _EvenSteps:
             )
             raise
         smallest = minima[0]
-        largest, inexact = maxima
+        largest, inexact, may_drain = maxima
         self._is_length_inexact = bool(inexact)
+        self._may_drain = bool(may_drain)
         if self._mode == "min_size" or smallest == _UNSIZED:
             return smallest
         return largest

@@ -470,6 +470,16 @@ def test_no_rank_waits_for_more_than_one_drained_batch() -> None:
     assert len(set(exchanges_at_read)) == len(exchanges_at_read) == 9
 
 
+def test_rank_with_a_stateless_loader_waits_for_the_drain() -> None:
+    def program(adapter: Adapter) -> list[list[Any]]:
+        exchange = Exchange(Ring, adapter)
+        batches: Iterable[Any] = SizedRewinding(5) if exchange.rank else "a"
+        loader = even_steps(batches, exchange)
+        return [list(loader) for _ in range(2)]
+
+    assert simulate(2, program) == [[["a"], ["a"]], [[(0, 0)], [(1, 0)]]]
+
+
 def test_drain_of_endless_data_stops_after_its_length() -> None:
     class Endless(SizedRewinding):
         def __iter__(self) -> Iterator[tuple[int, int]]:
