@@ -175,7 +175,8 @@ def gather_samples(
     Warns:
         UserWarning: If duplicates don't match their first row, but not enough of them to raise the
             error above. They're dropped, since they may just be padding samples that went through a
-            stochastic model or were in a wider batch.
+            stochastic model or were in a wider batch. To allow for TF32 and autocast, the warning
+            uses a tolerance of 5e-2 for float32 and 16-bit values, unless both are integers.
 
     Example:
         >>> def program(adapter):
@@ -233,6 +234,7 @@ def gather_samples(
     should_compare = keep is None and len(selection.duplicate_ids) > 0
     results = {}
     differences: dict[int, str] = {}
+    large_differences: dict[int, str] = {}
     # Gather the widest column first to reduce peak memory. That way, its temporary copies don't
     # coexist with the other columns' results.
     for path, spec in sorted(specs.items(), key=lambda item: -math.prod(item[1].row_shape)):
@@ -247,12 +249,13 @@ def gather_samples(
         if is_receiver:
             rows = _take(rows, selection.order)
         if should_compare:
-            differing = _compare_duplicates(duplicates, rows, selection, exchange, dst)
+            differing, far_apart = _compare_duplicates(duplicates, rows, selection, exchange, dst)
             differences |= dict.fromkeys(differing, path)
+            large_differences |= dict.fromkeys(far_apart, path)
         is_array = spec.kind in ("numpy", "strings")
         results[path] = np.asarray(rows, dtype=spec.dtype) if is_array else rows
     if should_compare:
-        _report_differences(differences, selection, exchange)
+        _report_differences(differences, large_differences, selection, exchange)
     return (
         rebuild(columns.template if columns.specs else skeleton, results) if is_receiver else None
     )
@@ -436,25 +439,46 @@ def _check_no_overlap(selection: RowSelection) -> None:
 
 def _compare_duplicates(
     duplicates: Column, result: Column, selection: RowSelection, exchange: Exchange, dst: int | None
-) -> list[int]:
-    """Compare this rank's share of the duplicates, and return the indices of any mismatches."""
+) -> tuple[Vector, Vector]:
+    """Compare this rank's share of the duplicates with their first rows.
+
+    Returns:
+        The indices of all mismatches, and of the ones that low precision can't explain.
+    """
     comparing_ranks = selection.duplicate_ranks
     if dst is not None:
         comparing_ranks = np.full_like(comparing_ranks, dst)
         duplicates = _gather(duplicates, exchange, dst)
     indices = np.flatnonzero(comparing_ranks == exchange.rank)
-    matches = match_rows(duplicates, _take(result, selection.positions[indices]))
-    return list(indices[np.logical_not(matches)])
+    first_rows = _take(result, selection.positions[indices])
+    matches = match_rows(duplicates, first_rows, low_precision=False)
+    rough_matches = matches
+    if not all(matches):
+        rough_matches = match_rows(duplicates, first_rows, low_precision=True)
+    return indices[np.logical_not(matches)], indices[np.logical_not(rough_matches)]
 
 
 def _report_differences(
-    differences: dict[int, str], selection: RowSelection, exchange: Exchange
+    differences: dict[int, str],
+    large_differences: dict[int, str],
+    selection: RowSelection,
+    exchange: Exchange,
 ) -> None:
     """Raise an error or warn on all ranks if any duplicate doesn't match its first row.
 
     ``differences`` maps each mismatched duplicate's index to the path of a field that differs.
+    ``large_differences`` only has the mismatches that low precision can't explain.
     """
     count = exchange.all_reduce(len(differences))
+    # A few mismatches only get a warning, since padding samples can give different results with a
+    # stochastic model or a different batch width. Accelerate pads by up to one batch per rank,
+    # which is usually a small fraction of all rows.
+    duplicates_per_id = len(selection.duplicate_ids) / len(selection.order)
+    is_error = count >= exchange.size and duplicates_per_id >= 0.5  # I.e. a third of all rows.
+    if count > 0 and not is_error:
+        # Padding samples are often in a smaller batch, where TF32 or autocast rounds differently.
+        differences = large_differences
+        count = exchange.all_reduce(len(differences))
     if count == 0:
         return
 
@@ -470,11 +494,7 @@ def _report_differences(
         " f'{shard}/{key}', and clear the outputs before each pass. If samples really do repeat"
         ' and only differ because of randomness or rounding, pass keep="first".',
     )
-    # A few mismatches only get a warning, since padding samples can give different results with a
-    # stochastic model or a different batch width. Accelerate pads by up to one batch per rank,
-    # which is usually a small fraction of all rows.
-    duplicates_per_id = len(selection.duplicate_ids) / len(selection.order)
-    if count >= exchange.size and duplicates_per_id >= 0.5:  # I.e. a third of all rows.
+    if is_error:
         raise error
     warnings.warn(str(error), stacklevel=1)
 

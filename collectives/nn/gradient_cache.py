@@ -350,15 +350,20 @@ def _checkpoint_contexts(
 
     ``checkpoint`` calls this function just before the forward pass.
     """
-    return nullcontext(), _SecondPass(checker)
+    states = _RandomStates()
+    # Restoring the current states isn't a no-op. cuDNN's RNNs have their own dropout state, which
+    # PyTorch reseeds whenever the GPU's generator was restored. That will happen in the second
+    # pass, so it has to happen in the first one too, or the two would use different masks.
+    states.restore()
+    return nullcontext(), _SecondPass(checker, states)
 
 
 class _SecondPass:
     """The context for rerunning a chunk. With ``retain_graph``, it may be entered repeatedly."""
 
-    def __init__(self, checker: EncoderChecker) -> None:
+    def __init__(self, checker: EncoderChecker, first_pass_states: _RandomStates) -> None:
         self._checker = checker
-        self._first_pass_states = _RandomStates()
+        self._first_pass_states = first_pass_states
         self._cleanup = ExitStack()
 
     def __enter__(self) -> None:

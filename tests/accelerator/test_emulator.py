@@ -12,6 +12,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +23,7 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.distributed.distributed_c10d import _coalescing_manager
 from torch.nn.parallel import DistributedDataParallel
+from torch.nn.utils.rnn import pack_sequence
 
 from tests.support import accelerator, cuda_emulator
 from tests.support.cuda_emulator import Communicator
@@ -192,9 +194,99 @@ def test_operators_without_a_cpu_kernel_have_a_reference_or_raise() -> None:
         torch.nn.GRUCell(2, 2).cuda()(full(1))
 
 
+@pytest.mark.parametrize(("count", "expected_syncs"), [(3, 0), (88, 1)])
+@accelerator.ranks(1, group=False)
+def test_isin_synchronizes_if_it_has_many_test_elements(count: int, expected_syncs: int) -> None:
+    vocabulary = torch.arange(51_865, device="cuda")
+    suppressed = 7 * torch.arange(count, device="cuda")
+    with accelerator.host_syncs() as syncs:
+        found = torch.isin(vocabulary, suppressed)
+    assert found.nonzero().flatten().equal(suppressed)
+    assert len(syncs) == expected_syncs
+
+
+@pytest.mark.parametrize("dtype", [torch.int32, torch.int64, torch.float32])
+@pytest.mark.parametrize(("limit", "expected_syncs"), [(3, 0), (0, 1)])
+@accelerator.ranks(1, group=False)
+def test_histc_synchronizes_if_it_has_no_range(
+    dtype: torch.dtype, limit: int, expected_syncs: int
+) -> None:
+    experts = torch.tensor([3, 0, 1, 3, 3], dtype=dtype, device="cuda")
+    with accelerator.host_syncs() as syncs:
+        counts = torch.histc(experts, bins=4, min=0, max=limit)
+    assert counts.dtype == dtype
+    assert counts.tolist() == [1, 1, 0, 3]
+    assert len(syncs) == expected_syncs
+
+
+@pytest.mark.parametrize("name", ["batch norm", "frozen batch norm", "grid sample"])
+@accelerator.ranks(1, group=False)
+def test_cudnn_is_enabled(name: str) -> None:
+    def run(device: str) -> tuple[Tensor, ...]:
+        x, grid = (t.to(device).requires_grad_() for t in inputs)
+        norm = torch.nn.BatchNorm2d(3, device=device).train(name == "batch norm")
+        if name == "grid sample":
+            y = torch.nn.functional.grid_sample(x, grid, align_corners=True)
+        else:
+            y = norm(x)
+        assert ("Cudnn" in type(y.grad_fn).__name__) == x.is_cuda
+        leaves = [x, grid, *norm.parameters()]
+        gradients = torch.autograd.grad(y.sin().sum(), leaves, allow_unused=True)
+        return y, *gradients, *norm.buffers()
+
+    inputs = torch.randn(2, 3, 4, 5), torch.rand(2, 4, 5, 2)
+    torch.testing.assert_close(run("cuda"), run("cpu"), check_device=False)
+
+
+@pytest.mark.sample(2)
+@pytest.mark.parametrize("is_packed", [False, True])
+@pytest.mark.parametrize(
+    "create",
+    [
+        partial(torch.nn.LSTM, num_layers=2, batch_first=True, proj_size=2),
+        partial(torch.nn.GRU, bidirectional=True, bias=False),
+        partial(torch.nn.RNN, nonlinearity="relu"),
+        torch.nn.RNN,
+    ],
+    ids=["lstm", "gru", "relu", "tanh"],
+)
+@accelerator.ranks(1, group=False)
+def test_cudnn_rnns_match_the_cpu(create: Any, is_packed: bool) -> None:
+    def run(device: str) -> tuple[Any, ...]:
+        x = sequences.to(device).requires_grad_()
+        y, hidden = rnn.to(device)(pack_sequence([x[0], x[1, :2]]) if is_packed else x)
+        y = y.data if is_packed else y
+        loss = y.sin().sum() + hidden[-1].sum()
+        return y, hidden, torch.autograd.grad(loss, [x, *rnn.parameters()])
+
+    rnn = create(3, 4).double()
+    sequences = torch.randn(2, 5, 3, dtype=torch.float64)
+    torch.testing.assert_close(run("cuda"), run("cpu"), check_device=False)
+
+
+@accelerator.ranks(1, group=False)
+def test_cudnn_reseeds_its_dropout_only_after_the_generator_is_set() -> None:
+    rnn = torch.nn.LSTM(3, 8, num_layers=2, dropout=0.5).cuda()
+    x = torch.ones(5, 3, device="cuda")
+    first, _ = rnn(x)
+    state = torch.cuda.get_rng_state()
+    second, _ = rnn(x)
+    assert not second.equal(first)
+    assert torch.cuda.get_rng_state().equal(state)
+
+    reseeded = []
+    for _ in range(2):
+        torch.cuda.set_rng_state(state)
+        with accelerator.host_syncs() as syncs:
+            reseeded.append(rnn(x)[0])
+        assert len(syncs) == 1
+    assert reseeded[0].equal(reseeded[1])
+    assert not reseeded[0].equal(second)  # This is why checkpointing an RNN gives wrong gradients.
+
+
 @accelerator.ranks(1, group=False)
 def test_batched_outer_product() -> None:
-    """torch 2.14 would compute it with a Triton kernel, which the emulator cannot run."""
+    """Since torch 2.14, this uses a Triton kernel by default, which the emulator cannot run."""
     columns, rows = torch.randn(4, 8, 1), torch.randn(4, 1, 8)
     product = torch.bmm(columns.cuda(), rows.cuda())
     torch.testing.assert_close(product.cpu(), columns * rows)

@@ -19,7 +19,7 @@ from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 from lightning.pytorch.utilities import CombinedLoader
 from tensordict import TensorDict
-from torch import Tensor
+from torch import Tensor, nn
 from torch.utils.data import (
     BatchSampler,
     DataLoader,
@@ -34,6 +34,7 @@ from adapters.lightning import LightningAdapter
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring, gather_samples
 from collectives.errors import ArgumentError, ExchangeMismatch
+from tests.support import accelerator
 from tests.support.samples import Pair, assert_rejected, make_trainer, on_ranks
 
 pytestmark = pytest.mark.filterwarnings(
@@ -328,6 +329,83 @@ def test_duplicate_tensors(dtype: torch.dtype, first: Any, same: Any, different:
 )
 def test_duplicate_items(first: Any, same: Any, different: Any) -> None:
     check_duplicate([{"x": first}], [{"x": same}], [{"x": different}])
+
+
+def gather_one_duplicate(first: Any, duplicate: Any, dst: int | None = None) -> None:
+    @on_ranks(2)
+    def _(exchange: Exchange) -> None:
+        gather_samples([duplicate if exchange.rank else first], exchange, ids=[0], dst=dst)
+
+
+@pytest.mark.parametrize("dst", [None, 1])
+@pytest.mark.parametrize("convert", [Tensor.clone, Tensor.half, Tensor.numpy, Tensor.tolist])
+def test_a_few_duplicates_may_have_low_precision_errors(convert: Any, dst: int | None) -> None:
+    first, rounded, other = map(convert, torch.tensor([[[8.5, 0.5]], [[8.4, 0.52]], [[8.5, 0.7]]]))
+    gather_one_duplicate(first, rounded, dst)
+    with pytest.warns(UserWarning, match="loses 1 of them"):
+        gather_one_duplicate(first, other, dst)
+
+
+@pytest.mark.parametrize(
+    "rows", [torch.tensor([500.0, 501.0]), torch.tensor([0.5, 0.501], dtype=torch.float64)]
+)
+def test_low_precision_does_not_excuse_integers_or_float64(rows: Tensor) -> None:
+    with pytest.warns(UserWarning, match="loses 1 of them"):
+        gather_one_duplicate(rows[:1], rows[1:])
+
+
+def test_the_warning_only_counts_the_rows_that_are_lost() -> None:
+    def program(exchange: Exchange) -> None:
+        rows = torch.full((9,), 0.5)
+        if exchange.rank == 1:
+            rows = torch.tensor([0.501, 0.501, 0.9])
+        gather_samples([rows], exchange, ids=range(len(rows)))
+
+    with pytest.warns(UserWarning, match="id 2 in output on rank 1.* loses 1 of them"):
+        on_ranks(2)(program)
+
+
+def make_convnet() -> nn.Module:
+    torch.manual_seed(0)
+    blocks = [nn.Sequential(nn.Conv2d(32, 32, 3), nn.GroupNorm(1, 32), nn.ReLU()) for _ in range(4)]
+    return nn.Sequential(*blocks, nn.Flatten()).requires_grad_(requires_grad=False)
+
+
+def round_to_tf32(x: Tensor) -> Tensor:
+    """Round to the nearest value with a 10-bit mantissa."""
+    return ((x.view(torch.int32) + 2**12) & -(2**13)).view(torch.float32)
+
+
+@pytest.mark.parametrize("precision", ["tf32", "autocast"])
+def test_a_padding_sample_may_get_a_less_precise_kernel(precision: str) -> None:
+    model = make_convnet()
+    images = torch.randn(2, 32, 9, 9)
+    exact = model(images)
+    if precision == "tf32":
+        for layer in model.modules():
+            if isinstance(layer, nn.Conv2d):
+                layer.weight.copy_(round_to_tf32(layer.weight))
+                layer.register_forward_pre_hook(lambda _, args: round_to_tf32(args[0]))
+    with torch.autocast("cpu", enabled=precision == "autocast"):
+        rounded = model(images).float()
+    assert (rounded - exact)[0].abs().max() > 5e-4
+
+    gather_one_duplicate(exact[:1], rounded[:1])
+    with pytest.warns(UserWarning, match="loses 1 of them"):
+        gather_one_duplicate(exact[:1], rounded[1:])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("autocast", [False, True])
+@accelerator.ranks(1, group=False)
+def test_the_batch_size_may_change_the_rounding_on_a_gpu(autocast: bool) -> None:
+    """Only a real GPU uses TF32 and picks its kernels by batch size. This hasn't run on one yet."""
+    model = make_convnet().cuda()
+    images = torch.randn(64, 32, 16, 16, device="cuda")
+    with torch.autocast("cuda", enabled=autocast):
+        in_a_batch = model(images)[:1].float()
+        alone = model(images[:1]).float()
+    gather_one_duplicate(in_a_batch.cpu(), alone.cpu())
 
 
 def test_duplicate_arrays() -> None:

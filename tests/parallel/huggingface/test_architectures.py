@@ -183,13 +183,12 @@ def test_generation_and_other_models_are_not_affected(name: str) -> None:
 
 @pytest.mark.slow
 @accelerator.ranks(3)
-@pytest.mark.parametrize("name", ARCHITECTURES)
+@pytest.mark.parametrize("name", [*ARCHITECTURES, "mixtral"])
 @rejects_gathers
 def test_on_an_accelerator(name: str) -> None:
+    torch.backends.cudnn.allow_tf32 = False  # The reference runs its convolutions on the CPU.
     exchange, device = Exchange(Ring, RawDDPAdapter()), accelerator.device()
     original, (_, batch, _) = model_and_batches(name)
-    if name == "gpt_oss":
-        original.set_experts_implementation("eager")
     expected_loss, expected = loss_and_gradient(original, batch)
     model = pickle.loads(pickle.dumps(context_parallel(original.to(device), exchange)))
     loss, gradient = loss_and_gradient(model, {key: x.to(device) for key, x in batch.items()})

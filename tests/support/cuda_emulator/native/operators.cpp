@@ -80,7 +80,8 @@ bool is_written(const c10::Argument& argument) {
 bool updates_running_statistics(const FunctionSchema& schema, const Stack& arguments) {
   if (schema.name() == "aten::batch_norm_update_stats") return true;
   if (schema.name() == "aten::batch_norm_gather_stats_with_counts") return true;
-  return schema.name() == "aten::native_batch_norm" &&
+  return (schema.name() == "aten::native_batch_norm" ||
+          schema.name() == "aten::cudnn_batch_norm") &&
          arguments[*schema.argumentIndexWithName("training")].toBool();
 }
 
@@ -113,8 +114,21 @@ void check_same_device(const FunctionSchema& schema, const Stack& arguments, c10
   }
 }
 
+// Returns whether `isin` calls `unique`, which it does unless there are only a few test elements.
+// The threshold is from aten/src/ATen/native/TensorCompare.cpp.
+bool isin_calls_unique(const Stack& arguments) {
+  if (!arguments[1].isTensor() || arguments[2].toBool() /* assume_unique */) return false;
+  int64_t elements = arguments[0].isTensor() ? arguments[0].toTensor().numel() : 1;
+  int64_t threshold = 10 * std::pow(elements, 0.145);
+  return elements > 0 && arguments[1].toTensor().numel() >= threshold;
+}
+
 // Returns whether the CUDA implementation reads values back to the host, as `nonzero` does.
 bool reads_values_on_host(const OperatorHandle& op, const Stack& arguments) {
+  if (op.schema().name() == "aten::isin") return isin_calls_unique(arguments);
+  if (op.schema().name() == "aten::histc") {  // If min equals max, it uses the range of the data.
+    return arguments[2].toScalar().toDouble() == arguments[3].toScalar().toDouble();
+  }
   for (const IValue& argument : arguments) {
     if (!holds_indices(argument)) continue;
     for (const Tensor& index : tensors_in(argument)) {

@@ -99,6 +99,23 @@ MATRIX_PRODUCTS(D)
 MATRIX_PRODUCTS(C)
 MATRIX_PRODUCTS(Z)
 
+// ---- cuDNN functions that PyTorch calls before it dispatches an RNN -----------------------------
+
+SUCCEEDS(cudnnCreate)
+SUCCEEDS(cudnnCreateDropoutDescriptor)
+SUCCEEDS(cudnnCreateRNNDescriptor)
+SUCCEEDS(cudnnCreateTensorDescriptor)
+SUCCEEDS(cudnnSetDropoutDescriptor)
+SUCCEEDS(cudnnSetRNNDescriptor_v8)
+SUCCEEDS(cudnnSetStream)
+SUCCEEDS(cudnnSetTensorNdDescriptor)
+
+// PyTorch checks whether the weights are already in one buffer of this size. They never are.
+extern "C" int cudnnGetRNNWeightSpaceSize(void*, void*, unsigned long* bytes) {
+  *bytes = 1ul << 40;
+  return 0;
+}
+
 // ---- CUPTI is disabled, so the profiler only records host activity -----------------------------
 
 // The real library relies on undocumented driver features. Without them, version 13.0 returns an

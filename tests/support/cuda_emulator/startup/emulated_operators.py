@@ -7,6 +7,7 @@ import functools
 import os
 import re
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
@@ -22,13 +23,13 @@ aten = torch.ops.aten
 # is.
 _LAUNCHES_NO_KERNEL = re.compile(
     r"aten::(empty|empty_strided|resize_|set_|is_set_to|record_stream|_local_scalar_dense"
-    r"|_fused_sdp_choice|_efficientzerotensor)"
+    r"|_fused_sdp_choice|_efficientzerotensor|_use_cudnn_ctc_loss)"
 )
-# These operators need either real kernel results or a library that we don't stub, such as cuDNN,
-# cuSOLVER or cuFFT.
+# These operators need either real kernel results or a library that we don't fully stub, such as
+# cuDNN, cuSOLVER or cuFFT.
 _CANNOT_DRY_RUN = re.compile(
     r"aten::(convolution(_backward)?|_?linalg_(?!vector_norm).*|_fft_.*|_embedding_bag.*"
-    r"|_scaled_dot_product_cudnn_attention(_backward)?)"
+    r"|_?cudnn_.*|_scaled_dot_product_cudnn_attention(_backward)?)"
 )
 # These operators use one implementation for all devices, and it launches kernels directly.
 _COMPOSITES = ("aten::copy_", "aten::convolution", "aten::convolution_backward")
@@ -51,8 +52,6 @@ def install() -> None:
 
     torch.cuda._lazy_call(native.watch_allocator)
     torch.cuda._sleep = lambda cycles: None  # Races are detected from ordering, so skip the delay.
-    torch.backends.cudnn.enabled = False
-    torch.backends.cuda.enable_cudnn_sdp(False)
     if torch.__version__ >= "2.15":
         # In these versions, Work.wait() doesn't make the stream wait if a query shows that the
         # operation is already complete.
@@ -429,6 +428,100 @@ def _batch_norm_backward_elemt(
     return _like_input(result, x)
 
 
+# ---- cuDNN's batch norm and grid sampler ----------------------------------------------------------
+# These can't be dry-run, so they check their own arguments, as in aten/src/ATen/native/cudnn.
+
+
+def _check_cudnn_batch_norm(x: Tensor, *vectors: Tensor | None) -> None:
+    _check_vectors(x, *vectors)
+    dtype = torch.promote_types(x.dtype, torch.float32)
+    if any(vector is not None and vector.dtype != dtype for vector in vectors):
+        raise RuntimeError(f"emulator: cuDNN's batch norm expects {dtype} vectors for {x.dtype}")
+
+
+def _cudnn_batch_norm(x: Tensor, *arguments: Any) -> tuple[Tensor, ...]:
+    _check_cudnn_batch_norm(x, *arguments[:4])
+    reserve = torch.empty(0, dtype=torch.uint8)
+    return *aten.native_batch_norm(x, *arguments), reserve
+
+
+def _cudnn_batch_norm_backward(x: Tensor, grad: Tensor, *arguments: Any) -> Any:
+    *vectors, eps, _reserve = arguments
+    _check_cudnn_batch_norm(x, *vectors)
+    return aten.native_batch_norm_backward(
+        grad, x, *vectors, train=True, eps=eps, output_mask=[True] * 3
+    )
+
+
+# PyTorch only uses cuDNN for bilinear sampling with zero padding and aligned corners.
+_CUDNN_SAMPLING = {"interpolation_mode": 0, "padding_mode": 0, "align_corners": True}
+
+
+def _cudnn_grid_sampler_backward(x: Tensor, grid: Tensor, grad: Tensor) -> Any:
+    return aten.grid_sampler_2d_backward(grad, x, grid, **_CUDNN_SAMPLING, output_mask=[True] * 2)
+
+
+# ---- cuDNN's RNNs --------------------------------------------------------------------------------
+# cuDNN's dropout has its own random state, which we model with a CPU generator's state. PyTorch's
+# own code decides when to reseed it (see get_dropout_state in aten/src/ATen/native/cudnn/RNN.cpp).
+
+_RNN_MODES: list[Callable[..., Any]] = [torch.rnn_relu, torch.rnn_tanh, torch.lstm, torch.gru]
+
+
+def _init_dropout_state(_dropout: float, _train: bool, seed: int, **_options: object) -> Tensor:
+    return torch.Generator().manual_seed(seed).get_state()
+
+
+def _run_rnn(
+    inputs: list[Tensor], weights: list[Tensor], per_layer: int, options: list[Any], state: Tensor
+) -> tuple[Tensor, ...]:
+    """Run an RNN on ``[x, hx]`` or ``[x, hx, cx]``, and advance the dropout state in place."""
+    mode, _hidden, _projected, layers, batch_first, dropout, train, bidirectional, sizes = options
+    x, *hidden = inputs
+    rnn = _RNN_MODES[mode]
+    has_biases = per_layer >= 4
+    hx = hidden if rnn is torch.lstm else hidden[0]
+    common = (hx, weights, has_biases, layers, dropout, train, bidirectional)
+    with torch.random.fork_rng(devices=[]):
+        if len(state):
+            torch.set_rng_state(state)
+        results = rnn(x, torch.tensor(sizes), *common) if sizes else rnn(x, *common, batch_first)
+        if len(state):
+            state.copy_(torch.get_rng_state())
+    return tuple(results)
+
+
+def _rnn_forward(*arguments: Any) -> tuple[Tensor, ...]:
+    x, weights, per_layer, _buffer, hx, cx, *options, state = arguments
+    if state is None:
+        state = torch.empty(0, dtype=torch.uint8)
+    reserve = state.clone()  # cuDNN saves its masks here, so backward doesn't depend on the state.
+    inputs = [tensor for tensor in (x, hx, cx) if tensor is not None]
+    output, hy, *cy = _run_rnn(inputs, weights, per_layer, options, state)
+    return output, hy, cy[0] if cy else _UNUSED, reserve, _UNUSED
+
+
+def _rnn_backward(*arguments: Any) -> tuple[Any, ...]:
+    x, weights, per_layer, _buffer, hx, cx, _output = arguments[:7]
+    grads = arguments[7:10]
+    *options, _state, reserve, _output_mask = arguments[10:]
+    *_, train, _bidirectional, _sizes = options
+    if not train:
+        raise RuntimeError("cudnn RNN backward can only be called in training mode")
+
+    def differentiate() -> tuple[Any, ...]:
+        inputs = [tensor.detach().requires_grad_() for tensor in (x, hx, cx) if tensor is not None]
+        leaves = [weight.detach().requires_grad_() for weight in weights]
+        outputs = _run_rnn(inputs, leaves, per_layer, options, reserve.clone())
+        pairs = zip(outputs, grads, strict=False)
+        sum((y * grad).sum() for y, grad in pairs if grad is not None).backward()
+        grad_x, grad_hx, *grad_cx = [tensor.grad for tensor in inputs]
+        return grad_x, grad_hx, grad_cx[0] if grad_cx else None, [leaf.grad for leaf in leaves]
+
+    with ThreadPoolExecutor(1) as pool:  # Autograd is disabled in the thread that runs a kernel.
+        return pool.submit(differentiate).result()
+
+
 # ---- Operators and dtype combinations that only CUDA supports -----------------------------------
 # The results are rounded to the right dtype when the emulator copies them into the output tensors,
 # which PyTorch's own CUDA code has already allocated.
@@ -450,6 +543,11 @@ def _in_float32(function: Callable[..., object]) -> Callable[..., object]:
 
 def _mm_into(a: Tensor, b: Tensor, _out_dtype: torch.dtype, *, out: Tensor) -> Tensor:
     return out.copy_(a.float() @ b.float())
+
+
+def _histc(x: Tensor, *arguments: Any) -> Tensor:
+    values = x if x.is_floating_point() else x.double()  # The CPU kernel rejects integers.
+    return values.histc(*arguments).to(x.dtype)
 
 
 def _rms_norm_backward(
@@ -475,6 +573,15 @@ _REFERENCES: dict[str, Callable[..., object]] = {
     "batch_norm_elemt": _batch_norm_elemt,
     "batch_norm_backward_reduce": _batch_norm_backward_reduce,
     "batch_norm_backward_elemt": _batch_norm_backward_elemt,
+    "cudnn_batch_norm": _cudnn_batch_norm,
+    "cudnn_batch_norm_backward": _cudnn_batch_norm_backward,
+    "cudnn_grid_sampler": lambda x, grid: aten.grid_sampler_2d(x, grid, **_CUDNN_SAMPLING),
+    "cudnn_grid_sampler_backward": _cudnn_grid_sampler_backward,
+    "_cudnn_init_dropout_state": _init_dropout_state,
+    "_cudnn_rnn_flatten_weight": lambda *_: _UNUSED,
+    "_cudnn_rnn": _rnn_forward,
+    "_cudnn_rnn_backward": _rnn_backward,
+    "histc": _histc,
     "_softmax": _in_float32(lambda x, dim, _half_to_float: x.softmax(dim)),
     "_log_softmax": _in_float32(lambda x, dim, _half_to_float: x.log_softmax(dim)),
     "_softmax_backward_data": _in_float32(aten._softmax_backward_data),
