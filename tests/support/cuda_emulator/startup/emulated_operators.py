@@ -428,7 +428,7 @@ def _batch_norm_backward_elemt(
     return _like_input(result, x)
 
 
-# ---- cuDNN's batch norm and grid sampler ----------------------------------------------------------
+# ---- cuDNN's batch norm and grid sampler ---------------------------------------------------------
 # These can't be dry-run, so they check their own arguments, as in aten/src/ATen/native/cudnn.
 
 
