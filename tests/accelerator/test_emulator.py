@@ -206,7 +206,7 @@ def test_isin_synchronizes_if_it_has_many_test_elements(count: int, expected_syn
 
 
 @pytest.mark.parametrize("dtype", [torch.int32, torch.int64, torch.float32])
-@pytest.mark.parametrize(("limit", "expected_syncs"), [(3, 0), (0, 1)])
+@pytest.mark.parametrize(("limit", "expected_syncs"), [(3, 0), (0, 2)])
 @accelerator.ranks(1, group=False)
 def test_histc_synchronizes_if_it_has_no_range(
     dtype: torch.dtype, limit: int, expected_syncs: int

@@ -126,9 +126,6 @@ bool isin_calls_unique(const Stack& arguments) {
 // Returns whether the CUDA implementation reads values back to the host, as `nonzero` does.
 bool reads_values_on_host(const OperatorHandle& op, const Stack& arguments) {
   if (op.schema().name() == "aten::isin") return isin_calls_unique(arguments);
-  if (op.schema().name() == "aten::histc") {  // If min equals max, it uses the range of the data.
-    return arguments[2].toScalar().toDouble() == arguments[3].toScalar().toDouble();
-  }
   for (const IValue& argument : arguments) {
     if (!holds_indices(argument)) continue;
     for (const Tensor& index : tensors_in(argument)) {
