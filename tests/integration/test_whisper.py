@@ -36,7 +36,7 @@ def test_gathered_transcripts_match_a_single_process(rank: int, world_size: int)
     expected = model.generate(clips, max_new_tokens=4)
     assert len(expected.unique(dim=0)) == len(clips)
 
-    ids = list(DistributedSampler(clips, world_size, rank, shuffle=False))
+    ids: list[int] = list(DistributedSampler(clips, world_size, rank, shuffle=False))
     tokens = model.cuda().generate(clips[ids].cuda(), max_new_tokens=4)
     transcripts = gather_samples([tokens], exchange, ids=ids)
     assert transcripts.is_cuda

@@ -23,7 +23,7 @@ aten = torch.ops.aten
 # is.
 _LAUNCHES_NO_KERNEL = re.compile(
     r"aten::(empty|empty_strided|resize_|set_|is_set_to|record_stream|_local_scalar_dense"
-    r"|_fused_sdp_choice|_efficientzerotensor|_use_cudnn_ctc_loss)"
+    r"|_fused_sdp_choice|_efficientzerotensor|_use_(cudnn|miopen)_ctc_loss)"
 )
 # These operators need either real kernel results or a library that we don't fully stub, such as
 # cuDNN, cuSOLVER or cuFFT.
