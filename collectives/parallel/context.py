@@ -13,6 +13,7 @@ from .axes import as_axes
 from .consistency import comparable_inputs
 from .conversion import Attachment, find_conversions
 from .huggingface.fused_loss import check_fusable, fuse_loss
+from .huggingface.hub_kernels import guard_kernels
 from .huggingface.model import convert_model
 from .huggingface.recognize import find_embedding, unwrap_peft
 from .huggingface.state import Method, TextConversion
@@ -220,6 +221,7 @@ class _EmbeddingHooks(Attachment):
         arguments = [*args, *kwargs.values(), *self.model_arguments]
         self.model_arguments = []
         intercept_trl_head()  # TRL may have been imported after the model was converted.
+        guard_kernels(self.conversion.model)
         self.conversion.begin_call(comparable_inputs(arguments, self.conversion.exchange.device))
 
         takes_tokens = isinstance(embedding, nn.Embedding) and args and args[0].dim() == 2

@@ -31,6 +31,7 @@ from .consistency import (
 )
 from .conversion import Conversion
 from .distribute import shard_along, sorted_dims
+from .huggingface.hub_kernels import guard_kernels
 from .overrides import Override
 from .sharded import ShardedTensor
 
@@ -155,6 +156,7 @@ class _ShardedMethod(Override):
         if not isinstance(sharded, ShardedTensor):  # There is only one rank along the axes.
             return args, kwargs
 
+        guard_kernels(self.module)
         if is_capturing():
             self._begin_captured_call(x.device)
         else:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from contextlib import ExitStack
 from copy import deepcopy
 from functools import partial
+from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
@@ -73,6 +75,15 @@ def check(model: Any, job: Job, shape: tuple[int, int], convert: Any = context_p
 def sharded_if_converted(model: Any, x: Tensor) -> Tensor:
     assert isinstance(x, ShardedTensor) == bool(find_conversions(model))
     return x
+
+
+def documented_architectures() -> dict[str, str]:
+    """Map each model type in the guide's table to how its tokens are mixed."""
+    guide = Path(__file__).parents[2] / "docs/parallel/context_parallel_details.md"
+    pattern = r"^\| (ring|Ulysses|by heads|sharded tensors) \| ([\w, ]*) \|$"
+    rows = re.findall(pattern, guide.read_text("utf-8"), re.MULTILINE)
+    assert len(rows) > 3
+    return {name: result for result, names in rows for name in names.split(", ")}
 
 
 def model_and_batches(name: str, batches: list[Batch] = BATCHES) -> tuple[Any, list[Batch]]:

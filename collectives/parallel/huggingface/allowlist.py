@@ -9,6 +9,7 @@ from torch import Tensor, nn
 
 from ..overrides import Override
 from ..torch_internals import is_unobserved_parameter, module_hooks
+from .hub_kernels import is_kernel
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -40,7 +41,7 @@ def is_from_transformers(function: object) -> bool:
 
 def is_trusted(function: object) -> bool:
     """Return whether a function comes from a library that's safe to run on local tensors."""
-    return _origin(function).startswith(_TRUSTED)
+    return _origin(function).startswith(_TRUSTED) or is_kernel(function)
 
 
 def is_allowlisted(root: nn.Module) -> bool:
@@ -88,7 +89,7 @@ def is_allowlisted_forward(forward: object) -> bool:
         if not is_trusted(forward):
             return False
         forward = inner
-    return _origin(forward).startswith(_ALLOWLISTED_MODULES)
+    return _origin(forward).startswith(_ALLOWLISTED_MODULES) or is_kernel(forward)
 
 
 def _wrapped_function(function: object) -> object | None:

@@ -22,7 +22,7 @@ from ..sharded.local import assemble, localize
 from ..sharded.local_map import map_heads
 from ..torch_internals import disable_subclass_functions
 from .allowlist import is_from_transformers
-from .kernels import intercepted
+from .kernels import intercept_registered, intercepted
 from .masks import LazyMask, MaskRecipe
 from .requirements import assumed_parameters
 
@@ -97,14 +97,11 @@ def intercept_attention(implementation: str, namespaces: Sequence[dict[str, Any]
     """Wrap an implementation's attention function, plus each model's own "eager" function."""
     from transformers import AttentionInterface
 
-    wrap = partial(intercepted, rule=_attention, applies=_has_sharded_mask)
-    function = AttentionInterface().get(implementation)  # type: ignore[no-untyped-call]
-    if function is not None:
-        AttentionInterface.register(implementation, wrap(function))
+    intercept_registered(AttentionInterface, implementation, _attention, _has_sharded_mask)
     for namespace in namespaces:
-        eager_function = namespace.get("eager_attention_forward")
-        if eager_function is not None:
-            namespace["eager_attention_forward"] = wrap(eager_function)
+        eager = namespace.get("eager_attention_forward")
+        if eager is not None:
+            namespace["eager_attention_forward"] = intercepted(eager, _attention, _has_sharded_mask)
 
 
 def _has_sharded_mask(*args: object, **kwargs: object) -> bool:

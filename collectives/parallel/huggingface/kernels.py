@@ -7,12 +7,12 @@ don't involve a sharded tensor.
 
 from __future__ import annotations
 
-from functools import wraps
+from functools import partial, update_wrapper, wraps
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from .._core import disable_compile, inline_or_skip
 from ..sharded import ShardedTensor, full_tensor, local_map
@@ -55,7 +55,7 @@ def intercepted(
         return function
     eager_rule = disable_compile(rule)
 
-    @wraps(function, updated=())  # With the kernels package, function may be an nn.Module.
+    @wraps(function, updated=())
     @inline_or_skip
     def wrapper(*args: object, **kwargs: object) -> object:
         if applies(*args, **kwargs):
@@ -70,6 +70,26 @@ def _is_intercepted(function: Function, rule: Function) -> bool:
     return getattr(function, "collectives_rule", None) is rule
 
 
+class _RegistryEntry(partial[Any]):
+    """A wrapper that's pickled by value, since its name still refers to the original function."""
+
+    def __new__(cls, function: Function, rule: Function, applies: Function) -> _RegistryEntry:
+        entry = super().__new__(cls, intercepted(function, rule, applies))
+        update_wrapper(entry, function, updated=())
+        vars(entry).update(collectives_rule=rule, arguments=(function, rule, applies))
+        return entry
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _RegistryEntry, vars(self)["arguments"]
+
+
+def intercept_registered(registry: Any, name: str, rule: Function, applies: Function) -> None:
+    """Wrap a function in a transformers registry, such as ``AttentionInterface``."""
+    function = registry().get(name)
+    if function is not None and not _is_intercepted(function, rule):
+        registry.register(name, _RegistryEntry(function, rule, applies))
+
+
 def intercept_kernels(namespace: dict[str, Any]) -> None:
     """Wrap the convolution and scan functions defined in a transformers modeling module."""
     for name, rule in _RULES.items():
@@ -78,11 +98,15 @@ def intercept_kernels(namespace: dict[str, Any]) -> None:
             kernel = getattr(namespace.get(class_name), method_name, None)
         else:
             kernel = namespace.get(name)
-        if kernel is None or _is_intercepted(kernel, rule):
+        if kernel is None or _is_intercepted(getattr(kernel, "forward", kernel), rule):
             continue
         if not has_assumed_parameters(kernel, name):
             continue  # This version has a different signature, so the rule would mix up arguments.
-        if class_name:
+        if isinstance(kernel, nn.Module):
+            # The kernels package turns functions into modules. To unpickle a model, it looks them
+            # up by name and calls their class, so they have to stay in place.
+            kernel.forward = intercepted(kernel.forward, rule)
+        elif class_name:
             setattr(namespace[class_name], method_name, intercepted(kernel, rule))
         else:
             namespace[name] = intercepted(kernel, rule)

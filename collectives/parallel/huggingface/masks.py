@@ -18,7 +18,7 @@ from .._core import disable_compile, find_documents, pytree, rank_error, tensor_
 from ..sharded import full_tensor
 from ..torch_internals import make_wrapper_subclass
 from .allowlist import is_from_transformers
-from .kernels import intercepted
+from .kernels import intercept_registered
 from .state import is_any_running, running_conversion
 
 if TYPE_CHECKING:
@@ -41,10 +41,7 @@ def intercept_masks(implementation: str) -> None:
     """Wrap the mask function for an attention implementation, such as "sdpa"."""
     from transformers import AttentionMaskInterface
 
-    build = AttentionMaskInterface().get(implementation)  # type: ignore[no-untyped-call]
-    if build is not None:
-        wrapper = intercepted(build, _create_mask, applies=_may_be_sharded)
-        AttentionMaskInterface.register(implementation, wrapper)
+    intercept_registered(AttentionMaskInterface, implementation, _create_mask, _may_be_sharded)
 
 
 def _may_be_sharded(*_args: object, **_kwargs: object) -> bool:

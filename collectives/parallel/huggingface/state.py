@@ -9,6 +9,7 @@ from .._core import disable_compile
 from ..overrides import Override
 from ..sequence import SequenceConversion
 from .compiling import intercept_checkpoint, restore_checkpoint
+from .hub_kernels import guard_kernels
 from .trl_head import intercept_trl_head
 
 if TYPE_CHECKING:
@@ -87,6 +88,7 @@ class TextConversion(SequenceConversion):
     def begin_call(self, batch: Sequence[Tensor]) -> None:
         """Check that all ranks have the same batch and weights, and sync their random state."""
         intercept_trl_head()  # TRL may have been imported after the model was converted.
+        guard_kernels(self.model)
         super().begin_call(batch)
         for layer in self.layers:
             intercept_checkpoint(layer.module)

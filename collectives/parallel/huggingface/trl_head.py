@@ -1,4 +1,4 @@
-"""Runs TRL's chunked language model head on each rank's own tokens.
+"""Runs TRL's chunked language model head and its log-softmax kernel on each rank's own tokens.
 
 The head is an ``autograd.Function`` that writes to plain buffers, so ``ShardedTensor`` can't
 intercept it as a single operation. It would still give the right result without this module, but
@@ -41,18 +41,32 @@ def find_trl_head() -> type[torch.autograd.Function] | None:
 
 
 def intercept_trl_head() -> None:
-    """Wrap the head if TRL is imported. Calls without a sharded tensor are not affected."""
-    head: Any = find_trl_head()
-    if head is None:
+    """Wrap the head and the kernel if TRL is imported. Calls on plain tensors are not affected."""
+    _intercept_apply(find_trl_head(), _split_by_tokens)
+    # On GPUs, selective_log_softmax and entropy_from_logits use this Triton kernel.
+    module = sys.modules.get("trl.kernels.logprob_entropy")
+    _intercept_apply(getattr(module, "_LogProbEntropyFunction", None), _log_softmax_by_tokens)
+
+
+def _intercept_apply(function: Any, rule: Function) -> None:
+    if function is None:
         return
-    is_wrapped = "apply" in vars(head)  # Before we wrap it, apply is inherited.
+    is_wrapped = "apply" in vars(function)  # Before we wrap it, apply is inherited.
     if is_wrapped:
         return
 
     def apply(cls: type[torch.autograd.Function], *args: object, **kwargs: object) -> object:
-        return super(head, cls).apply(*args, **kwargs)
+        return super(function, cls).apply(*args, **kwargs)
 
-    head.apply = classmethod(intercepted(apply, _split_by_tokens))
+    function.apply = classmethod(intercepted(apply, rule))
+
+
+def _log_softmax_by_tokens(
+    apply: Function, kernel: type[torch.autograd.Function], logits: Tensor, *others: object
+) -> object:
+    """Call the kernel on this rank's tokens. Its other tensors have one value per token."""
+    token_dim = logits.dim() - 2
+    return local_map(apply, in_dims=token_dim, out_dims=token_dim)(kernel, logits, *others)
 
 
 def _split_by_tokens(

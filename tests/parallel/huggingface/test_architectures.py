@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import pickle
-import re
 from copy import deepcopy
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -26,6 +24,7 @@ from collectives.testing import simulate
 from tests.support import accelerator
 from tests.support.context_jobs import (
     BATCHES,
+    documented_architectures,
     model_and_batches,
     rejects_gathers,
     saved_bytes,
@@ -40,26 +39,20 @@ from tests.support.language_models import (
 )
 from tests.support.sharded import gather_debug_mode
 
-HOW_TO = Path(__file__).parents[3] / "docs/parallel/context_parallel_details.md"
 ARCHITECTURES = ["qwen3_5_text", "mamba2", "gemma2", "gpt_oss", "gemma3"]
 BOTH_AXES: dict[str, Any] = {"size": (2, 2), "axis": (0, 1)}
 
 
-def documented_architectures() -> list[Any]:
-    """Return the model types in the how-to's table, each with how its tokens are mixed."""
-    pattern = r"^\| (ring|Ulysses|by heads|sharded tensors) \| ([\w, ]*) \|$"
-    rows = re.findall(pattern, HOW_TO.read_text("utf-8"), re.MULTILINE)
-    assert len(rows) > 3
+def architecture_cases() -> list[Any]:
     quick = ("qwen2", "mistral", "gpt2", "bart", "bloom", "llama4_text")
     return [
         pytest.param(name, result, id=name, marks=() if name in quick else pytest.mark.matrix)
-        for result, names in rows
-        for name in names.split(", ")
+        for name, result in documented_architectures().items()
     ]
 
 
 @pytest.mark.sample("mistral")
-@pytest.mark.parametrize(("model_type", "result"), documented_architectures())
+@pytest.mark.parametrize(("model_type", "result"), architecture_cases())
 def test_architecture_behaves_as_documented(model_type: str, result: str) -> None:
     model = small_model(model_type)
     if "gemma4" in model_type:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import pickle
 from copy import deepcopy
 from importlib import import_module
 from operator import attrgetter
@@ -16,6 +17,7 @@ from collectives import Adapter, Exchange, Ring
 from collectives.parallel import (
     context_parallel,
     full_tensor,
+    remove_parallelism,
     shard,
 )
 from collectives.parallel.huggingface import kernels
@@ -70,6 +72,43 @@ def test_a_convolution_sends_only_its_halo() -> None:
 
     for _with_probe, short, long in simulate(2, program):
         assert short == long
+
+
+@pytest.mark.sample("lfm2")
+@pytest.mark.parametrize(
+    "name", ["lfm2", "mamba", "mamba2", "qwen3_5_text", "rwkv", "recurrent_gemma"]
+)
+def test_models_can_be_pickled_after_a_sharded_call(name: str) -> None:
+    earlier, batch = small_model(name), BATCHES[0]
+    expected = earlier(**batch).loss
+
+    def program(adapter: Adapter) -> None:
+        converted = context_parallel(deepcopy(earlier), Exchange(Ring, adapter))
+        converted(**batch)
+        copy = pickle.loads(pickle.dumps(remove_parallelism(converted)))
+        torch.testing.assert_close(copy(**batch).loss, expected)
+
+    simulate(2, program)
+    for model in (earlier, small_model(name)):
+        torch.testing.assert_close(pickle.loads(pickle.dumps(model))(**batch).loss, expected)
+
+
+def test_wrapped_functions_can_be_pickled() -> None:
+    from transformers import AttentionInterface, AttentionMaskInterface
+
+    head = pytest.importorskip("trl.kernels").ChunkedLogProbFunction
+    for name in ("llama", "rwkv", "recurrent_gemma"):
+        sharding_error(small_model(name), [make_batch("plain", 4)])
+    registries: list[Any] = [AttentionInterface, AttentionMaskInterface]
+    functions = [head.apply, *(registry()["sdpa"] for registry in registries)]
+    for name in (
+        "eager_attention_forward",
+        "rwkv_linear_attention",
+        "RecurrentGemmaRglru._rnn_scan",
+    ):
+        functions.append(modeling_function(DEFINED_BY[name], name))
+    for function in functions:
+        assert pickle.loads(pickle.dumps(function)).collectives_rule is function.collectives_rule
 
 
 def modeling_function(model_type: str, name: str) -> Any:

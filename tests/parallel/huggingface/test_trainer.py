@@ -41,6 +41,7 @@ from collectives.parallel import (
 from collectives.parallel.conversion import find_conversions
 from tests.support import accelerator
 from tests.support.docs import blocks, run_command
+from tests.support.hub_kernels import prepare_liger
 from tests.support.language_models import relative_error, small_model
 
 trl = pytest.importorskip("trl")
@@ -486,12 +487,7 @@ def test_a_converted_model_can_be_copied_and_given_to_another_trainer(
 @pytest.mark.filterwarnings("ignore:.*all_gather_into_tensor. is deprecated")  # in accelerate
 @pytest.mark.parametrize("job", ["plain", "dpo", "fsdp2"])
 @accelerator.ranks(2, group=False, timeout=240)
-def test_on_an_accelerator(
-    job: str, rank: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    if accelerator.IS_EMULATED:
-        # The emulator cannot run Triton kernels.
-        monkeypatch.setattr("trl.kernels.chunked_logprob._use_triton", lambda _: False)
+def test_on_an_accelerator(job: str, rank: int, tmp_path: Path) -> None:
     make: Any = JOBS["sft" if job == "fsdp2" else job]
     reset_accelerate(0, 1)
     expected = run(make(tmp_path / str(rank), num_train_epochs=1))
@@ -504,6 +500,34 @@ def test_on_an_accelerator(
     parameter = next(trainer.model.parameters())
     assert parameter.is_cuda
     assert hasattr(parameter, "device_mesh") == (job == "fsdp2")
+
+
+@pytest.mark.slow
+@pytest.mark.emulator  # liger-kernel is only installed in the emulator's environments.
+@pytest.mark.filterwarnings("ignore:.*all_gather_into_tensor. is deprecated")  # in accelerate
+@pytest.mark.parametrize("fix", ["use_liger_kernel", "liger_kernel_config"])
+@accelerator.ranks(2, group=False, timeout=280)
+def test_liger(fix: str, rank: int, tmp_path: Path) -> None:
+    """Liger's fused loss raises an error, but its other kernels work."""
+    prepare_liger()
+    short: dict[str, Any] = {"max_steps": 1, "eval_strategy": "no"}
+    reset_accelerate(0, 1)
+    expected = run(plain(tmp_path / str(rank), **short))
+    reset_accelerate(rank, 2)
+    options = short | {"use_cpu": False, "use_liger_kernel": True}
+    fixes = {
+        "use_liger_kernel": False,
+        "liger_kernel_config": {"fused_linear_cross_entropy": False},
+    }
+    # Create both models now, because Liger replaces Llama's classes for the entire process.
+    fixed = plain(tmp_path / "fixed", **options | {fix: fixes[fix]})
+    failing = plain(tmp_path / "failing", **options)
+    convert(fixed)
+    convert(failing)
+    assert_same(run(fixed), expected)
+    assert ("LigerRMSNorm" in repr(fixed.model)) == (fix == "liger_kernel_config")
+    with pytest.raises(ArgumentError, match="pass use_liger_kernel=False"):
+        failing.train()
 
 
 @pytest.mark.slow

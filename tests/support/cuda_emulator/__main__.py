@@ -26,6 +26,7 @@ def environment(libraries: Path, directory: str) -> dict[str, str]:
     # Otherwise PyTorch uses Triton or CuTe kernels for some operators, such as batched outer
     # products.
     variables["TORCH_DISABLE_NATIVE_JIT"] = "1"
+    variables["TRITON_INTERPRET"] = "1"  # Run other libraries' Triton kernels with NumPy.
     for name, first in search_paths.items():
         variables[name] = os.pathsep.join(filter(None, [str(first), os.environ.get(name)]))
     return variables
