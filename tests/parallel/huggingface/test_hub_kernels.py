@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pickle
+from collections import Counter
 from collections.abc import Callable
 from copy import deepcopy
 from pathlib import Path
@@ -25,7 +26,7 @@ from tests.support.context_jobs import (
     obstacles,
     rejects_gathers,
 )
-from tests.support.hub_kernels import launches, prepare_liger, reloaded, use_local_kernels
+from tests.support.hub_kernels import launches, reloaded, use_local_kernels
 from tests.support.language_models import (
     Batch,
     loss_and_gradient,
@@ -34,6 +35,7 @@ from tests.support.language_models import (
     small_model,
 )
 from tests.support.sharded import gather_debug_mode
+from tests.support.triton_interpreter import complete_interpreter
 
 Step = Callable[[Any, Batch], tuple[Tensor, Tensor]]
 
@@ -187,16 +189,13 @@ def test_ligers_triton_kernel(tmp_path: Path) -> None:
     exchange = Exchange(Ring, RawDDPAdapter())
     original = reloaded(small_model(num_hidden_layers=1), tmp_path).train()
     model = context_parallel(deepcopy(original), exchange)
-    kernel_outputs = []
-
-    def record(_module: object, _args: object, output: Any) -> None:
-        kernel_outputs.append("LigerRMSNorm" in output.grad_fn.name())
-
-    original.model.norm.register_forward_hook(record)
     for seq_len in (9, 12):
         check_step(exchange, model, original, make_batch("plain", seq_len, batch_size=1))
         sgd_step(exchange, model, original, lr=0.1)
-    assert kernel_outputs == [True, True]
+    with torch.profiler.profile(activities=[torch.profiler.ProfilerActivity.CPU]) as profile:
+        loss_and_gradient(model, on_gpu(make_batch("plain", 9, batch_size=1)))
+    calls = Counter(event.name for event in profile.events())
+    assert calls["LigerRMSNormFunction"] == calls["LigerRMSNormFunctionBackward"] == 2
 
 
 @pytest.mark.slow
@@ -223,9 +222,9 @@ def test_hint_for_a_hub_kernel(tmp_path: Path) -> None:
 @pytest.mark.emulator
 @accelerator.ranks(2)
 def test_hint_for_a_users_kernel() -> None:
+    complete_interpreter()
     from liger_kernel.ops import LigerRMSNormFunction
 
-    prepare_liger()
     exchange = Exchange(Ring, RawDDPAdapter())
     torch.manual_seed(0)
     x, weight = (torch.randn(size).to(accelerator.device()) for size in ((5, 8), (8,)))

@@ -41,8 +41,8 @@ from collectives.parallel import (
 from collectives.parallel.conversion import find_conversions
 from tests.support import accelerator
 from tests.support.docs import blocks, run_command
-from tests.support.hub_kernels import prepare_liger
 from tests.support.language_models import relative_error, small_model
+from tests.support.triton_interpreter import complete_interpreter
 
 trl = pytest.importorskip("trl")
 accelerate = pytest.importorskip("accelerate")
@@ -488,6 +488,7 @@ def test_a_converted_model_can_be_copied_and_given_to_another_trainer(
 @pytest.mark.parametrize("job", ["plain", "dpo", "fsdp2"])
 @accelerator.ranks(2, group=False, timeout=240)
 def test_on_an_accelerator(job: str, rank: int, tmp_path: Path) -> None:
+    complete_interpreter()
     make: Any = JOBS["sft" if job == "fsdp2" else job]
     reset_accelerate(0, 1)
     expected = run(make(tmp_path / str(rank), num_train_epochs=1))
@@ -505,11 +506,12 @@ def test_on_an_accelerator(job: str, rank: int, tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.emulator  # liger-kernel is only installed in the emulator's environments.
 @pytest.mark.filterwarnings("ignore:.*all_gather_into_tensor. is deprecated")  # in accelerate
+@pytest.mark.filterwarnings("ignore:`past_key_values` is deprecated:FutureWarning")  # in Liger
 @pytest.mark.parametrize("fix", ["use_liger_kernel", "liger_kernel_config"])
 @accelerator.ranks(2, group=False, timeout=280)
 def test_liger(fix: str, rank: int, tmp_path: Path) -> None:
     """Liger's fused loss raises an error, but its other kernels work."""
-    prepare_liger()
+    complete_interpreter()
     short: dict[str, Any] = {"max_steps": 1, "eval_strategy": "no"}
     reset_accelerate(0, 1)
     expected = run(plain(tmp_path / str(rank), **short))

@@ -13,6 +13,7 @@ from typing import Any
 import torch.distributed as dist
 
 from tests.support import accelerator
+from tests.support.triton_interpreter import complete_interpreter
 
 _REPOSITORIES = ("activation", "fla", "liger-kernels", "mamba-ssm", "rotary")
 
@@ -28,20 +29,11 @@ def use_local_kernels(folder: Path, *, real_liger: bool = False) -> None:
         return
     paths = dict.fromkeys(_REPOSITORIES, _write_repository(folder, "layers"))
     if real_liger:
-        prepare_liger()
+        complete_interpreter()
         paths["liger-kernels"] = _write_repository(folder, "liger_layers")
     entries = [f"kernels-community/{name}={path}" for name, path in paths.items()]
     os.environ["LOCAL_KERNELS"] = ":".join(entries)
     constants.HF_HUB_OFFLINE = True
-
-
-def prepare_liger() -> None:
-    """Replace the one function in Liger's RMSNorm that Triton's interpreter doesn't implement."""
-    from liger_kernel.ops import rms_norm
-    from triton import language
-
-    # Look it up on each call, because the interpreter patches this module while a kernel runs.
-    rms_norm.rsqrt = lambda x: language.rsqrt(x)
 
 
 def _write_repository(folder: Path, name: str) -> Path:
