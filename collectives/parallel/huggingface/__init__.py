@@ -17,19 +17,21 @@ cheaper. The modules are listed in the order that a call goes through them:
 - ``compiling`` keeps ``torch.compile`` working when attention causes a graph break.
 - ``attention`` computes ring or Ulysses attention.
 - ``kernels`` splits hybrid models' convolutions and scans across ranks.
+- ``hub_kernels`` keeps sharded tensors away from Hub and Liger kernels.
 - ``fused_loss`` computes the loss without materializing the logits.
 - ``deferred_logits`` records operations on those logits and replays them in chunks.
-- ``trl_head`` runs TRL's chunked head on the local tokens.
+- ``trl_head`` runs TRL's chunked head and log-softmax kernel on the local tokens.
 
 ``trainer`` is separate. It makes a Trainer or an Accelerator count replicas instead of ranks.
 
-``remove_parallelism`` undoes every change to the model itself. However, the first sharded call also
-wraps the functions below for the entire process, and those wrappers are never removed. They have no
-effect outside a converted model's sharded calls.
+``remove_parallelism`` undoes the conversion. However, the first sharded call also wraps the model's
+kernels, and wraps the functions below for the entire process. Those wrappers aren't removed, but
+they have no effect outside a converted model's sharded calls.
 
 - The ``AttentionInterface`` and ``AttentionMaskInterface`` entries for the model's attention
   implementation, such as "sdpa".
 - The eager attention, convolution and scan functions listed in ``requirements.MODELING_FUNCTIONS``,
   in the modeling files that define the model's classes.
-- TRL's ``ChunkedLogProbFunction.apply``, if TRL has been imported.
+- Functions like ``apply_rotary_pos_emb``, if the model uses a Hub kernel for them.
+- The ``apply`` methods of TRL's chunked head and log-softmax kernel, if TRL has been imported.
 """

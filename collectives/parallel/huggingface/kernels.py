@@ -55,7 +55,7 @@ def intercepted(
         return function
     eager_rule = disable_compile(rule)
 
-    @wraps(function, updated=())
+    @wraps(function, updated=())  # A registered function may be any callable, even an nn.Module.
     @inline_or_skip
     def wrapper(*args: object, **kwargs: object) -> object:
         if applies(*args, **kwargs):

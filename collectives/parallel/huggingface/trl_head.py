@@ -3,7 +3,8 @@
 The head is an ``autograd.Function`` that writes to plain buffers, so ``ShardedTensor`` can't
 intercept it as a single operation. It would still give the right result without this module, but
 every rank would compute all of the tokens. That's why we don't raise an error if the installed TRL
-version has a different head or none at all.
+version has a different head or none at all. The log-softmax kernel reads the logits' memory
+directly, so without this module, it would raise an error.
 """
 
 from __future__ import annotations

@@ -73,7 +73,7 @@ def architecture(name: str) -> Any:
     return pytest.param(name, marks=() if name == "llama" else pytest.mark.emulator)
 
 
-@pytest.mark.sample("ranks=2-llama", "ranks=2-mamba2")
+@pytest.mark.sample("ranks=2-llama")
 @pytest.mark.parametrize(
     "name", [architecture(name) for name in (*documented_architectures(), "gemma3")]
 )
@@ -88,6 +88,7 @@ def test_from_pretrained_with_default_arguments(name: str, tmp_path: Path) -> No
 
 
 @pytest.mark.emulator
+@pytest.mark.sample("ranks=2-False")
 @pytest.mark.parametrize("device_map", [False, True])
 @accelerator.ranks(2)
 @rejects_gathers
@@ -189,7 +190,7 @@ def test_ligers_triton_kernel(tmp_path: Path) -> None:
     exchange = Exchange(Ring, RawDDPAdapter())
     original = reloaded(small_model(num_hidden_layers=1), tmp_path).train()
     model = context_parallel(deepcopy(original), exchange)
-    for seq_len in (9, 12):
+    for seq_len in (6, 9):
         check_step(exchange, model, original, make_batch("plain", seq_len, batch_size=1))
         sgd_step(exchange, model, original, lr=0.1)
     with torch.profiler.profile(activities=[torch.profiler.ProfilerActivity.CPU]) as profile:

@@ -80,7 +80,7 @@ def test_a_convolution_sends_only_its_halo() -> None:
 )
 def test_models_can_be_pickled_after_a_sharded_call(name: str) -> None:
     earlier, batch = small_model(name), BATCHES[0]
-    expected = earlier(**batch).loss
+    expected = small_model(name)(**batch).loss
 
     def program(adapter: Adapter) -> None:
         converted = context_parallel(deepcopy(earlier), Exchange(Ring, adapter))
