@@ -27,6 +27,5 @@ def complete_interpreter() -> None:
         return tl.tensor(handle, tl.float32)
 
     interpreter._implicit_cvt = convert
-    # Look up tl's functions on each call, because the interpreter replaces them during a launch.
-    libdevice.rsqrt = lambda x: tl.rsqrt(x)
+    libdevice.rsqrt = lambda x: 1 / tl.sqrt(x)
     libdevice.expm1 = lambda x: tl.exp(x) - 1

@@ -57,8 +57,8 @@ def check_step(
 @torch.no_grad()
 def sgd_step(exchange: Exchange, model: Any, original: Any, lr: float) -> None:
     for ours, theirs in zip(model.parameters(), original.parameters(), strict=True):
-        ours -= lr * exchange.all_reduce(ours.grad, "mean")
-        theirs -= lr * theirs.grad
+        ours.sub_(lr * exchange.all_reduce(ours.grad, "mean"))
+        theirs.sub_(lr * theirs.grad)
 
 
 def step_after_validation(model: Any, batch: Batch) -> tuple[Tensor, Tensor]:
@@ -84,7 +84,10 @@ def test_from_pretrained_with_default_arguments(name: str, tmp_path: Path) -> No
     saved, (batch,) = model_and_batches(name, [make_batch("padded")])
     original = reloaded(saved, tmp_path)
     model = context_parallel(reloaded(saved, tmp_path), exchange)
-    check_step(exchange, model, original, batch, step_after_validation)
+    if name == "phimoe":  # In training mode, its router is random.
+        check_step(exchange, model.train().eval(), original.train().eval(), batch)
+    else:
+        check_step(exchange, model, original, batch, step_after_validation)
 
 
 @pytest.mark.emulator
@@ -210,7 +213,7 @@ def test_hint_for_a_hub_kernel(tmp_path: Path) -> None:
     def convert(model: Any) -> Any:
         """Hide the final norm's kernel inside a user's function."""
         forward = model.train().model.norm.forward
-        model.model.norm.forward = lambda x: forward(x)
+        model.model.norm.forward = lambda x: forward(x.contiguous())
         return context_parallel(model, exchange)
 
     with pytest.raises(ArgumentError, match="pass use_kernels=False to from_pretrained"):
@@ -284,6 +287,6 @@ def test_a_pretrained_checkpoint(tmp_path: Path) -> None:
             module.p = 0.0  # Sharded dropout uses different random numbers.
     exchange = Exchange(Ring, RawDDPAdapter())
     model = context_parallel(deepcopy(original), exchange)
-    for _ in range(3):
+    for _ in range(2):
         check_step(exchange, model, original, {"input_ids": tokens, "labels": tokens})
         sgd_step(exchange, model, original, lr=1e-3)

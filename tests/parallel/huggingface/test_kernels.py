@@ -101,12 +101,8 @@ def test_wrapped_functions_can_be_pickled() -> None:
         sharding_error(small_model(name), [make_batch("plain", 4)])
     registries: list[Any] = [AttentionInterface, AttentionMaskInterface]
     functions = [head.apply, *(registry()["sdpa"] for registry in registries)]
-    for name in (
-        "eager_attention_forward",
-        "rwkv_linear_attention",
-        "RecurrentGemmaRglru._rnn_scan",
-    ):
-        functions.append(modeling_function(DEFINED_BY[name], name))
+    names = ("eager_attention_forward", "rwkv_linear_attention", "RecurrentGemmaRglru._rnn_scan")
+    functions += [modeling_function(DEFINED_BY[name], name) for name in names]
     for function in functions:
         assert pickle.loads(pickle.dumps(function)).collectives_rule is function.collectives_rule
 

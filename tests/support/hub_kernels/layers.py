@@ -48,6 +48,8 @@ class apply_rotary_transformers(nn.Module):  # noqa: N801 - transformers looks i
         self, q: Tensor, k: Tensor, cos: Tensor, sin: Tensor, unsqueeze_dim: int = 1
     ) -> Any:
         launch("rotary", q, k, cos, sin)
+        if cos.size(-1) < q.size(-1):  # gpt_oss only stores one copy of each frequency.
+            cos, sin = cos.tile(2), sin.tile(2)
         cos, sin = cos.unsqueeze(unsqueeze_dim), sin.unsqueeze(unsqueeze_dim)
 
         def rotate(x: Tensor) -> Tensor:
