@@ -42,7 +42,7 @@ STANDARD_NAMES = frozenset(
 )
 # This comment marks a line that uses a private attribute from a package other than PyTorch.
 OTHER_PACKAGE = re.compile(
-    r"# private (Lightning|transformers|accelerate|libc|multiprocessing) API"
+    r"# private (Lightning|transformers|TRL|accelerate|libc|multiprocessing) API"
 )
 
 

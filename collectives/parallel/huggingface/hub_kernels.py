@@ -12,7 +12,7 @@ from __future__ import annotations
 import sys
 from functools import cache
 from types import MethodType
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from .kernels import intercepted
 
@@ -28,7 +28,7 @@ _FORWARD_NAMES = ("forward", "_old_forward")
 def _kernel_packages() -> set[str]:
     """Return the names of the kernel packages that have been imported."""
     # The kernels package is optional, and a user's own module may have the same name.
-    loaded = getattr(sys.modules.get("kernels"), "get_loaded_kernels", list)()
+    loaded: list[Any] = getattr(sys.modules.get("kernels"), "get_loaded_kernels", list)()
     packages = {kernel.module.__name__ for kernel in loaded}  # e.g. _activation_cuda_1a2b3c4
     if "liger_kernel" in sys.modules:
         packages.add("liger_kernel")
@@ -57,7 +57,7 @@ def guard_kernels(model: nn.Module) -> None:
                 attributes[name] = MethodType(_guarded(forward.__func__), module)
         # The kernels package turns each function like apply_rotary_pos_emb into a class, whose
         # forward looks up the kernel. We wrap that, because an instance's forward gets pickled.
-        for function in attributes.get("_kernel_funcs", {}).values():
+        for function in attributes.get("_kernel_funcs", {}).values():  # private kernels API
             if is_kernel(function.forward):
                 cls = type(function)
                 cls.forward = intercepted(cls.forward, _run_original_function)

@@ -46,7 +46,8 @@ def intercept_trl_head() -> None:
     _intercept_apply(find_trl_head(), _split_by_tokens)
     # On GPUs, selective_log_softmax and entropy_from_logits use this Triton kernel.
     module = sys.modules.get("trl.kernels.logprob_entropy")
-    _intercept_apply(getattr(module, "_LogProbEntropyFunction", None), _log_softmax_by_tokens)
+    kernel = getattr(module, "_LogProbEntropyFunction", None)  # private TRL API
+    _intercept_apply(kernel, _log_softmax_by_tokens)
 
 
 def _intercept_apply(function: Any, rule: Function) -> None:

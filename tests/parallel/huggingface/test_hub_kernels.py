@@ -37,6 +37,9 @@ from tests.support.language_models import (
 from tests.support.sharded import gather_debug_mode
 from tests.support.triton_interpreter import complete_interpreter
 
+# On Python 3.10, we get an older transformers, which doesn't use kernels by default.
+pytest.importorskip("kernels")
+
 Step = Callable[[Any, Batch], tuple[Tensor, Tensor]]
 
 
@@ -277,11 +280,11 @@ def test_trl_log_softmax(dtype: str) -> None:
 def test_a_pretrained_checkpoint(tmp_path: Path) -> None:
     """This downloads distilgpt2."""
     name, device = "distilbert/distilgpt2", accelerator.device()
-    original = transformers.AutoModelForCausalLM.from_pretrained(name).to(device)
+    original: Any = transformers.AutoModelForCausalLM.from_pretrained(name)
     text = "Each rank holds half of this sentence, but the model still has to read all of it."
     tokens = transformers.AutoTokenizer.from_pretrained(name)(text, return_tensors="pt").input_ids
     use_local_kernels(tmp_path)
-    original.train()
+    original.to(device).train()
     for module in original.modules():
         if isinstance(module, torch.nn.Dropout):
             module.p = 0.0  # Sharded dropout uses different random numbers.

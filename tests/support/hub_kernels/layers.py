@@ -81,7 +81,7 @@ def __getattr__(name: str) -> type[nn.Module]:
     model_type, original_name = _HYBRID_LAYERS[name]
     modeling = import_module(f"transformers.models.{model_type}.modeling_{model_type}")
     original = getattr(modeling, original_name)
-    cls = original if isinstance(original, type) else type(original)
+    cls: Any = original if isinstance(original, type) else type(original)
 
     def forward(self: nn.Module, *args: object, **kwargs: object) -> object:
         launch(name, *args, *kwargs.values())
