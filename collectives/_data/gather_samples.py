@@ -175,8 +175,9 @@ def gather_samples(
     Warns:
         UserWarning: If duplicates don't match their first row, but not enough of them to raise the
             error above. They're dropped, since they may just be padding samples that went through a
-            stochastic model or were in a wider batch. To allow for TF32 and autocast, the warning
-            uses a tolerance of 5e-2 for float32 and 16-bit values, unless both are integers.
+            stochastic model or were in a wider batch. To allow for TF32 and autocast, there's no
+            warning for float32 or 16-bit values that are within about 10% of each other. Whole
+            numbers still use the strict tolerance.
 
     Example:
         >>> def program(adapter):

@@ -70,6 +70,9 @@ _CHECK_INTERVAL = 0.02
 _PROBE_INTERVAL = 0.5
 # The kernel's own retries back off, so they could come a minute after the network has recovered.
 _CONNECT_TIMEOUT = 4.0
+# If a firewall drops packets, all ranks time out together and then report the first error. Only the
+# ranks that couldn't deliver their address know which node to blame, so the others wait this long.
+_BYSTANDER_DELAY = 1.0
 
 
 class _Directory(NamedTuple):
@@ -199,18 +202,25 @@ class PairwiseBackend:
         for peers in dissemination(self._rank, self._size):
             works = [(peer, work) for peer in peers for work in self._post_barrier(peer, deadline)]
             for peer, work in works:
-                self._wait_at_barrier(peer, work, deadline)
+                self._wait_at_barrier(peer, work, deadline + _BYSTANDER_DELAY)
         self._has_started = True
 
-    def _post_barrier(self, peer: int, deadline: float) -> list[dist.Work]:
+    def _connect_at_startup(self, peer: int, deadline: float) -> None:
+        pair = self._start_pair(peer)
         try:
             self.connect(peer, deadline)
         except (ConnectionLostError, TransportTimeoutError) as error:
-            # At this stage, we can't tell whether the peer exited or a firewall is blocking it.
-            node = self._directory.listeners[peer].address
-            raise RuntimeError(
-                f"rank {peer} exited, or a firewall is blocking connections to its node ({node})"
-            ) from error
+            if not pair.is_delivered:
+                node = self._directory.listeners[peer].address
+                text = f"exited, or a firewall is blocking connections to its node ({node})"
+                raise RuntimeError(f"rank {peer} {text}") from error
+            if isinstance(error, ConnectionLostError):
+                raise PeerLost(_EXITED.format(peer)) from error
+            self._closed.wait(_BYSTANDER_DELAY)
+            raise RuntimeError(f"rank {peer} did not connect back to this rank") from error
+
+    def _post_barrier(self, peer: int, deadline: float) -> list[dist.Work]:
+        self._connect_at_startup(peer, deadline)
         sent, received = torch.zeros(2, 1, dtype=torch.uint8, device="cpu")
         try:
             return [self.recv([received], peer, BARRIER_TAG), self.send([sent], peer, BARRIER_TAG)]
@@ -253,7 +263,7 @@ class PairwiseBackend:
         Raises:
             ConnectionLostError: The peer has exited, or this backend was closed.
             TransportTimeoutError: ``deadline`` (a ``time.monotonic()`` value) passed.
-            OSError: This process has too many open files, or has no route to the peer at startup.
+            OSError: This process has too many open files.
             RuntimeError: gloo could not connect.
         """
         pair = self._start_pair(peer)
@@ -333,9 +343,11 @@ class PairwiseBackend:
         except (TimeoutError, ConnectionResetError, BrokenPipeError):
             pass  # If the peer has exited, the next attempt will be refused.
         except OSError as error:
-            # The network worked at startup, so it may recover before the exchange times out.
-            if not (self._has_started and error.errno in _NETWORK_ERRORS):
+            if error.errno not in _NETWORK_ERRORS:
                 raise
+            # If the network worked at startup, it may recover before the exchange times out.
+            if not self._has_started:
+                raise ConnectionRefusedError from error  # Some firewalls report "no route".
         return False
 
     # ---- the listener thread ---------------------------------------------------------------------

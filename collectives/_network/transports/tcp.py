@@ -67,7 +67,7 @@ class TcpBackend:
 
     Raises:
         OSError: A connection failed or timed out.
-        RuntimeError: A rank didn't publish its port in time.
+        ExchangeTimeout: A rank didn't publish its port in time.
     """
 
     def __init__(self, store: Store, rank: int, size: int, timeout: float) -> None:

@@ -13,6 +13,7 @@ import time
 import weakref
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
+from pathlib import Path
 from typing import Any
 from unittest import mock
 
@@ -252,6 +253,11 @@ def test_address_is_sent_again_if_the_peer_could_not_start_a_thread(rank: int) -
     assert ring.shift(torch.tensor(rank), 2) == (rank + 2) % 4
 
 
+def is_stopped(pid: int) -> bool:
+    threads = Path(f"/proc/{pid}/task").glob("*/status")
+    return all("T (stopped)" in status.read_text() for status in threads)
+
+
 @pytest.mark.ranks(4)
 def test_waiting_for_a_stalled_peer_takes_one_place_in_its_backlog(rank: int) -> None:
     """If we filled the backlog, other ranks could time out even after the peer had recovered."""
@@ -262,9 +268,13 @@ def test_waiting_for_a_stalled_peer_takes_one_place_in_its_backlog(rank: int) ->
         mock.patch.object(pairwise, "_PROBE_INTERVAL", 0.01).start()
         connect = mock.patch.object(socket, "create_connection", wraps=socket.create_connection)
         os.kill(int(pid), signal.SIGSTOP)
-        with connect as connections, pytest.raises(TransportTimeoutError):
-            transport_of(ring).connect(2, time.monotonic() + 0.5)
-        os.kill(int(pid), signal.SIGCONT)
+        try:
+            while not is_stopped(int(pid)):
+                time.sleep(0.01)
+            with connect as connections, pytest.raises(TransportTimeoutError):
+                transport_of(ring).connect(2, time.monotonic() + 0.5)
+        finally:
+            os.kill(int(pid), signal.SIGCONT)
         assert connections.call_count == 1
     dist.barrier()
     assert ring.shift(torch.tensor(rank), 2) == (rank + 2) % 4
