@@ -1,0 +1,197 @@
+"""Creates the virtual environments for the Makefile and windows.py, and installs into them.
+
+    python .ci/environments.py create DIRECTORY INTERPRETER [options]
+    python .ci/environments.py install DIRECTORY [pip arguments]
+
+We never modify a directory that we didn't create. This script has to run on Python 3.6, so that it
+can tell users when their Python is too old.
+"""
+
+import argparse
+import os
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+# The Python versions that have wheels for the pins in constraints.txt.
+OLDEST = "3.10"
+NEWEST = "3.15"
+
+# This file is written first and never removed, so we still recognize an unfinished environment.
+MARKER = "created-by-torch-collectives"
+# This file is written once an installation succeeds. Without it, packages may be half installed.
+READY = "ready"
+
+# With any of these settings, pip would install somewhere other than the environment it runs in.
+REDIRECTS = ("target", "prefix", "root", "python")
+DESCRIBE = "import os, sys; print(sys.version); print(os.path.realpath(sys.base_prefix))"
+
+
+def python_in(directory: Path) -> str:
+    return str(directory / ("Scripts/python.exe" if os.name == "nt" else "bin/python"))
+
+
+def isolated_variables() -> "dict[str, str]":
+    """Return the environment variables, except for those that point to other installations."""
+    ignored = {"PYTHONPATH", "PYTHONHOME", *(f"PIP_{name.upper()}" for name in REDIRECTS)}
+    return {name: value for name, value in os.environ.items() if name.upper() not in ignored}
+
+
+def describe(python: str) -> str:
+    """Return an interpreter's version and installation directory, or "" if it doesn't run."""
+    try:
+        output = subprocess.check_output(
+            [python, "-c", DESCRIBE], env=isolated_variables(), stderr=subprocess.DEVNULL
+        )
+    except (OSError, subprocess.CalledProcessError):
+        return ""
+    return output.decode(errors="replace")
+
+
+def parse_version(text: str) -> "tuple[int, ...]":
+    """Return the major and minor version at the start of ``text``."""
+    return tuple(map(int, re.findall(r"\d+", text)[:2]))
+
+
+def check_ownership(directory: Path) -> None:
+    if not directory.exists() or (directory / MARKER).exists():
+        return
+    if directory.is_file() or any(directory.iterdir()):
+        sys.exit(
+            f"{directory} already exists, but it has no {MARKER} file, so it may be yours and we "
+            "won't modify it. Rename or delete it, and then run your command again."
+        )
+
+
+def check_version(directory: Path, python: str, oldest: str, newest: str, hint: str) -> None:
+    description = describe(python)
+    if not description:
+        problem = f"{python} wasn't found, or isn't a working Python 3"
+    elif parse_version(description) < parse_version(oldest):
+        problem = f"{python} is Python {description.split()[0]}, which is too old"
+    elif parse_version(description) > parse_version(newest):
+        problem = f"{python} is Python {description.split()[0]}, which is too new"
+    else:
+        return
+    sys.exit(f"{problem}. The packages in {directory} need Python {oldest} to {newest}.\n{hint}")
+
+
+def can_reuse(directory: Path, python: str, *, switch: bool) -> bool:
+    if not (directory / READY).exists():
+        return False
+    current = describe(python_in(directory))
+    if not current:  # The Python that it was created with has been uninstalled.
+        return False
+    return not switch or current == describe(python)
+
+
+def clear(directory: Path) -> None:
+    """Delete everything except the marker."""
+    if (directory / READY).exists():  # Delete this first, in case we're interrupted.
+        (directory / READY).unlink()
+    for path in directory.iterdir():
+        if path.is_dir() and not path.is_symlink():
+            shutil.rmtree(path)
+        elif path.name != MARKER:
+            path.unlink()
+
+
+def create(
+    directory: Path,
+    python: str,
+    *,
+    switch: bool,
+    hint: str,
+    oldest: str = OLDEST,
+    newest: str = NEWEST,
+) -> None:
+    """Create an empty environment and update its marker, unless the existing one is usable.
+
+    Args:
+        directory: Where the environment goes.
+        python: The interpreter to create it with.
+        switch: Whether to replace a working environment that uses a different interpreter.
+        hint: Tells the user how to choose another interpreter.
+        oldest: The oldest supported Python version.
+        newest: The newest supported Python version.
+    """
+    check_ownership(directory)
+    if can_reuse(directory, python, switch=switch):
+        return
+    check_version(directory, python, oldest, newest, hint)
+    if (directory / READY).exists():
+        print(f"Recreating {directory} with {python}.", flush=True)
+    directory.mkdir(exist_ok=True)
+    (directory / MARKER).touch()
+    clear(directory)
+    if subprocess.call([python, "-m", "venv", str(directory)], env=isolated_variables()):
+        sys.exit(f"{python} couldn't create {directory}. See its output above.")
+
+
+def check_pip_configuration(directory: Path) -> None:
+    """Exit if a configuration file redirects pip, since we can't reliably override that."""
+    command = [python_in(directory), "-m", "pip", "config", "list"]
+    settings = subprocess.check_output(command, env=isolated_variables()).decode(errors="replace")
+    prefixes = tuple(f"{section}.{name}=" for section in ("global", "install") for name in REDIRECTS)
+    for setting in settings.splitlines():
+        if setting.startswith(prefixes):
+            sys.exit(
+                f"Your pip configuration has {setting}, so pip would install outside {directory}. "
+                "Remove that setting, or make pip ignore all its configuration files by setting "
+                f"PIP_CONFIG_FILE={os.devnull}."
+            )
+
+
+def install(directory: Path, arguments: "list[str]") -> None:
+    """Run ``pip install`` in an environment that :func:`create` has set up."""
+    check_ownership(directory)
+    check_pip_configuration(directory)
+    python = python_in(directory)
+    # If a wheel is missing, fail immediately instead of compiling a package such as NumPy.
+    options = ["--only-binary", ":all:", "--no-user", "--no-compile"]
+    command = [python, "-m", "pip", "install", *options, *arguments]
+    if subprocess.call(command, env=isolated_variables()):
+        sys.exit(
+            f"pip couldn't install into {directory}, which uses Python "
+            f"{describe(python).split()[0]}. If it found no matching version of a package, that "
+            "package may not have a wheel for this Python or platform. See "
+            '"Python versions" in docs/testing.md for how to use another Python.'
+        )
+    (directory / READY).touch()
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(usage=__doc__)
+    parser.add_argument("action", choices=["create", "install"])
+    parser.add_argument("directory", type=Path)
+    parser.add_argument("arguments", nargs=argparse.REMAINDER)
+    command = parser.parse_args()
+    if command.action == "install":
+        install(command.directory, command.arguments)
+        return
+
+    parser = argparse.ArgumentParser(usage=__doc__)
+    parser.add_argument("python")
+    parser.add_argument("--variable", default="PYTHON", help="the variable that selects Python")
+    parser.add_argument("--switch", action="store_true")
+    parser.add_argument("--oldest", default=OLDEST)
+    parser.add_argument("--newest", default=NEWEST)
+    options = parser.parse_args(command.arguments)
+    hint = (
+        f"Install one of those versions if you don't have one, and set {options.variable} to it, "
+        f"e.g. by putting {options.variable}=python{options.newest} in front of your command."
+    )
+    create(
+        command.directory,
+        options.python,
+        switch=options.switch,
+        hint=hint,
+        oldest=options.oldest,
+        newest=options.newest,
+    )
+
+
+if __name__ == "__main__":
+    main()
