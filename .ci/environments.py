@@ -134,7 +134,9 @@ def check_pip_configuration(directory: Path) -> None:
     """Exit if a configuration file redirects pip, since we can't reliably override that."""
     command = [python_in(directory), "-m", "pip", "config", "list"]
     settings = subprocess.check_output(command, env=isolated_variables()).decode(errors="replace")
-    prefixes = tuple(f"{section}.{name}=" for section in ("global", "install") for name in REDIRECTS)
+    prefixes = tuple(
+        f"{section}.{name}=" for section in ("global", "install") for name in REDIRECTS
+    )
     for setting in settings.splitlines():
         if setting.startswith(prefixes):
             sys.exit(
@@ -181,7 +183,7 @@ def main() -> None:
     options = parser.parse_args(command.arguments)
     hint = (
         f"Install one of those versions if you don't have one, and set {options.variable} to it, "
-        f"e.g. by putting {options.variable}=python{options.newest} in front of your command."
+        f"e.g. by putting {options.variable}=python3.12 in front of your command."
     )
     create(
         command.directory,

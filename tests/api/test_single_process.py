@@ -6,6 +6,7 @@ import copy
 import gc
 import io
 import pickle
+import sys
 import weakref
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -153,6 +154,7 @@ def test_trace_applies_to_other_values_and_lengths(name: str) -> None:
 
 @pytest.mark.slow
 @legacy_exporter
+@pytest.mark.skipif(sys.version_info >= (3, 15), reason="onnxruntime has no wheels for Python 3.15")
 @pytest.mark.parametrize("dynamo", [True, False])
 def test_onnx_export(dynamo: bool, tmp_path: Path) -> None:
     import onnxruntime  # Only this test pays for the import.

@@ -114,9 +114,11 @@ def test_watching_the_store_opens_no_connection_and_leaves_the_client_blocking()
     finally:
         socket.setdefaulttimeout(None)
     assert health._probe is not None
-    descriptor = health._probe._socket.fileno()
+    descriptor = health._probe._descriptor
     assert Path(f"/proc/self/fd/{descriptor}").readlink() in sockets
     assert os.get_blocking(descriptor)
+    del health
+    assert not Path(f"/proc/self/fd/{descriptor}").exists()
 
 
 def test_store_stays_in_use_if_only_the_watched_connection_closes() -> None:
@@ -124,8 +126,9 @@ def test_store_stays_in_use_if_only_the_watched_connection_closes() -> None:
     store.set("key", "value")
     health = StoreHealth(store)
     assert health._probe is not None
-    with socket.create_connection(("127.0.0.1", store.port)) as health._probe._socket:
-        health._probe._socket.shutdown(socket.SHUT_RDWR)
+    with socket.create_connection(("127.0.0.1", store.port)) as watched:
+        health._probe._descriptor = watched.fileno()
+        watched.shutdown(socket.SHUT_RDWR)
         assert health.read(store, "key") == b"value"
 
 

@@ -95,6 +95,7 @@ def test_demo_reports_every_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
     """The demo itself exits with an error if a run with this library differs from one process."""
     monkeypatch.chdir(tmp_path)
     output = run_command("RANKS=3 python -m examples.demo")  # The default takes longer.
+    assert "nanobind: leaked" not in output
     recalls = re.findall(r" \d +([\d.]+)%", output)
     reference, *with_gradients, copied, no_exchange = map(float, recalls)
     assert with_gradients == [reference] * 4

@@ -37,10 +37,12 @@ def slow_on_linux(test: Callable[[Start], None]) -> Callable[[Start], None]:
 PRINT_BIAS = "print(f'bias {model.module.bias.grad.tolist()}')"
 
 
-def test_readme_lightning(start: Start) -> None:
+def test_readme_lightning(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PYTHONWARNINGS", "default::ResourceWarning")
     output = start(script("README.md", "train_lightning.py")).finish()
     assert "Starting with 2 processes" in output
     assert "`max_epochs=1` reached" in output
+    assert "unclosed <socket" not in output
 
 
 @slow_on_linux

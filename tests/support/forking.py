@@ -2,11 +2,31 @@
 
 from __future__ import annotations
 
+import atexit
 import ctypes
+import gc
+import os
 import sys
 from pathlib import Path
 
 _MADV_COLLAPSE = 25
+
+
+def freeze_until_exit() -> None:
+    """Hide all current objects from the garbage collector until this process exits.
+
+    Frozen objects are never freed, so Triton's bindings would print a long list of leaks at exit.
+    Forks stay frozen, because freeing everything takes each of them two seconds, and their output
+    only goes to a log.
+    """
+    pid = os.getpid()
+
+    def unfreeze() -> None:
+        if os.getpid() == pid:
+            gc.unfreeze()
+
+    gc.freeze()
+    atexit.register(unfreeze)
 
 
 def move_heap_to_huge_pages() -> None:

@@ -34,6 +34,11 @@ def needs_linux(feature: str) -> pytest.MarkDecorator:
 needs_hash_store = needs_posix("torch's HashStore")
 
 
+def has_gil() -> bool:
+    """Return whether the GIL is enabled. On free-threaded Python, any import may enable it."""
+    return bool(getattr(sys, "_is_gil_enabled", lambda: True)())
+
+
 class _PosixModule(pytest.Module):
     """A module that is reported as skipped without being imported."""
 
