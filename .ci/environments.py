@@ -1,8 +1,5 @@
 """Creates the virtual environments for the Makefile and windows.py, and installs into them.
 
-    python .ci/environments.py create DIRECTORY INTERPRETER [options]
-    python .ci/environments.py install DIRECTORY [pip arguments]
-
 We never modify a directory that we didn't create. This script has to run on Python 3.6, so that it
 can tell users when their Python is too old.
 """
@@ -14,10 +11,12 @@ import shutil
 import subprocess
 import sys
 from pathlib import Path
+from typing import NamedTuple
 
 # The Python versions that have wheels for the pins in constraints.txt.
 OLDEST = "3.10"
 NEWEST = "3.15"
+COMMON = "3.12"  # The version that error messages suggest, if it's supported.
 
 # This file is written first and never removed, so we still recognize an unfinished environment.
 MARKER = "created-by-torch-collectives"
@@ -27,6 +26,14 @@ READY = "ready"
 # With any of these settings, pip would install somewhere other than the environment it runs in.
 REDIRECTS = ("target", "prefix", "root", "python")
 DESCRIBE = "import os, sys; print(sys.version); print(os.path.realpath(sys.base_prefix))"
+
+
+class Supported(NamedTuple):
+    """A range of Python versions, and a hint that says how to choose one of them."""
+
+    oldest: str
+    newest: str
+    hint: str
 
 
 def python_in(directory: Path) -> str:
@@ -65,7 +72,8 @@ def check_ownership(directory: Path) -> None:
         )
 
 
-def check_version(directory: Path, python: str, oldest: str, newest: str, hint: str) -> None:
+def check_version(python: str, supported: Supported) -> None:
+    oldest, newest, hint = supported
     description = describe(python)
     if not description:
         problem = f"{python} wasn't found, or isn't a working Python 3"
@@ -75,7 +83,8 @@ def check_version(directory: Path, python: str, oldest: str, newest: str, hint: 
         problem = f"{python} is Python {description.split()[0]}, which is too new"
     else:
         return
-    sys.exit(f"{problem}. The packages in {directory} need Python {oldest} to {newest}.\n{hint}")
+    versions = oldest if oldest == newest else f"{oldest} to {newest}"
+    sys.exit(f"{problem}. The pinned packages for this command need Python {versions}.\n{hint}")
 
 
 def can_reuse(directory: Path, python: str, *, switch: bool) -> bool:
@@ -98,29 +107,15 @@ def clear(directory: Path) -> None:
             path.unlink()
 
 
-def create(
-    directory: Path,
-    python: str,
-    *,
-    switch: bool,
-    hint: str,
-    oldest: str = OLDEST,
-    newest: str = NEWEST,
-) -> None:
+def create(directory: Path, python: str, supported: Supported, *, switch: bool) -> None:
     """Create an empty environment and update its marker, unless the existing one is usable.
 
-    Args:
-        directory: Where the environment goes.
-        python: The interpreter to create it with.
-        switch: Whether to replace a working environment that uses a different interpreter.
-        hint: Tells the user how to choose another interpreter.
-        oldest: The oldest supported Python version.
-        newest: The newest supported Python version.
+    If ``switch`` is true, an environment is only usable if it was created with ``python``.
     """
     check_ownership(directory)
     if can_reuse(directory, python, switch=switch):
         return
-    check_version(directory, python, oldest, newest, hint)
+    check_version(python, supported)
     if (directory / READY).exists():
         print(f"Recreating {directory} with {python}.", flush=True)
     directory.mkdir(exist_ok=True)
@@ -164,35 +159,44 @@ def install(directory: Path, arguments: "list[str]") -> None:
     (directory / READY).touch()
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(usage=__doc__)
-    parser.add_argument("action", choices=["create", "install"])
-    parser.add_argument("directory", type=Path)
-    parser.add_argument("arguments", nargs=argparse.REMAINDER)
-    command = parser.parse_args()
-    if command.action == "install":
-        install(command.directory, command.arguments)
-        return
+def explain_variable(variable: str, oldest: str, newest: str) -> str:
+    """Return a hint that says how to choose a supported Python with the Makefile."""
+    supports_common = parse_version(oldest) <= parse_version(COMMON) <= parse_version(newest)
+    example = COMMON if supports_common else newest
+    return (
+        f"Install a supported version if you don't have one, and set {variable} to it, "
+        f"e.g. by putting {variable}=python{example} in front of your command."
+    )
 
-    parser = argparse.ArgumentParser(usage=__doc__)
-    parser.add_argument("python")
-    parser.add_argument("--variable", default="PYTHON", help="the variable that selects Python")
-    parser.add_argument("--switch", action="store_true")
-    parser.add_argument("--oldest", default=OLDEST)
-    parser.add_argument("--newest", default=NEWEST)
-    options = parser.parse_args(command.arguments)
-    hint = (
-        f"Install one of those versions if you don't have one, and set {options.variable} to it, "
-        f"e.g. by putting {options.variable}=python3.12 in front of your command."
-    )
-    create(
-        command.directory,
-        options.python,
-        switch=options.switch,
-        hint=hint,
-        oldest=options.oldest,
-        newest=options.newest,
-    )
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description="Manage the project's virtual environments.")
+    actions = parser.add_subparsers(dest="action")
+    creating = actions.add_parser("create", help="create an environment, unless it's usable")
+    checking = actions.add_parser("check", help="check an environment's Python version")
+    installing = actions.add_parser("install", help="run pip install in an environment")
+    for action in (creating, checking, installing):
+        action.add_argument("directory", type=Path)
+    for action in (creating, checking):
+        action.add_argument("--oldest", default=OLDEST)
+        action.add_argument("--newest", default=NEWEST)
+        action.add_argument("--variable", default="PYTHON", help="the variable that selects Python")
+    creating.add_argument("python")
+    creating.add_argument("--switch", action="store_true", help="replace a different interpreter")
+    installing.add_argument("arguments", nargs=argparse.REMAINDER)
+    options = parser.parse_args()
+
+    if options.action is None:
+        parser.error("expected an action")
+    if options.action == "install":
+        install(options.directory, options.arguments)
+        return
+    hint = explain_variable(options.variable, options.oldest, options.newest)
+    supported = Supported(options.oldest, options.newest, hint)
+    if options.action == "check":
+        check_version(python_in(options.directory), supported)
+    else:
+        create(options.directory, options.python, supported, switch=options.switch)
 
 
 if __name__ == "__main__":

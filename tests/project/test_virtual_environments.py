@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -72,7 +73,8 @@ def test_scripts_can_be_parsed_by_old_pythons() -> None:
         ("test", "PYTHON", "3.16.0", "too new", "3.10 to 3.15"),
         ("test-cuda", "PYTHON", "3.10.13", "too old", "3.11 to 3.15"),
         ("test-cuda-older", "PYTHON", "3.15.1", "too new", "3.10 to 3.14"),
-        ("test-oldest", "PYTHON_OLDEST", "3.13.0", "too new", "3.10 to 3.12"),
+        ("test-oldest", "PYTHON_OLDEST", "3.11.7", "too new", "3.10"),
+        ("test-newest", "PYTHON_NEWEST", "3.12.1", "too old", "3.13 to 3.15"),
     ],
 )
 def test_unsupported_python_is_explained_and_the_hint_works(
@@ -82,13 +84,20 @@ def test_unsupported_python_is_explained_and_the_hint_works(
     result = run("make", target, **{variable: fake_python(version)})
     assert result.returncode != 0
     assert f"is Python {version}, which is {problem}" in result.stderr
-    assert f"need Python {supported}" in result.stderr
-    assert f"putting {variable}=python3.12 in front" in result.stderr
+    assert f"need Python {supported}." in result.stderr
     assert not list(Path().glob(".venv*"))
 
-    fake_python("3.12.1", name="python3.12")
-    assert run("make", target, **{variable: "python3.12"}).returncode == 0
-    assert installs() == ["3.12.1"]
+    [suggested] = re.findall(rf"putting {variable}=python(\S+) in front", result.stderr)
+    assert run("make", target, **{variable: fake_python(suggested)}).returncode == 0
+    assert installs() == [suggested]
+
+
+@pytest.mark.parametrize("target", ["lint", "matrix"])
+def test_target_may_support_fewer_pythons_than_its_environment(target: str) -> None:
+    fake_python("3.15.1", name="python3")
+    assert run("make", "demo").returncode == 0
+    assert "need Python 3.10 to 3.14" in run("make", target).stderr
+    assert installs() == ["3.15.1"]
 
 
 def test_missing_python_is_explained() -> None:
