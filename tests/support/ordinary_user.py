@@ -89,7 +89,7 @@ def as_nobody(command: list[str]) -> list[str]:
 
 def main() -> int:
     parser = argparse.ArgumentParser("python -m tests.support.ordinary_user", description=__doc__)
-    parser.add_argument("command", help="a program, such as make or .venv/bin/python")
+    parser.add_argument("command", help="a program, such as make or .venv-cpu/bin/python")
     parser.add_argument("arguments", nargs=argparse.REMAINDER)
     options = parser.parse_args()
     if sys.platform != "linux" or platform.machine() not in _PROCESS_VM_READV:
