@@ -182,9 +182,9 @@ def test_timeout_names_the_rank_that_died_before_publishing_an_address(
     pretend_to_be_on_node(rank // ranks_per_node, monkeypatch)
     open_host = connection.Connection._open_host
 
-    def open_with_short_timeout(*arguments: Any) -> None:
+    def open_with_short_timeout(self: Any, host: Any, result: Any, _timeout: float) -> None:
         dist.barrier()
-        open_host(*arguments[:-1], 2.0)
+        open_host(self, host, result, 2.0)
 
     monkeypatch.setattr(connection.Connection, "_open_host", open_with_short_timeout)
     if rank == 3:

@@ -395,7 +395,7 @@ def _listen(address: str, backlog: int) -> tuple[socket.socket, SocketAddress]:
     listener.settimeout(0)
     ip, _, interface = address.partition("%")
     if interface:  # Like gloo, send the index, since the name may differ across nodes.
-        address = f"{ip}%{endpoint[-1]}"
+        address = f"{ip}%{socket.if_nametoindex(interface)}"
     return listener, SocketAddress(address, listener.getsockname()[1])
 
 

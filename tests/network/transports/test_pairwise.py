@@ -28,6 +28,7 @@ from collectives._network.transports.links import Links
 from collectives._network.transports.pairwise import PairwiseBackend, _Message
 from collectives._protocol.records import encode
 from collectives._protocol.transport import TransportTimeoutError
+from collectives._runtime.timeouts import start_daemon
 from collectives.errors import ContextError, ExchangeMismatch, ExchangeTimeout, PeerLost
 from tests.support.connecting import run_at
 from tests.support.systems import needs_linux
@@ -244,7 +245,7 @@ def test_address_is_sent_again_if_the_peer_could_not_start_a_thread(rank: int) -
     if rank == 2:
         outcomes = [RuntimeError("can't start new thread"), mock.DEFAULT]
         mock.patch.object(
-            pairwise, "start_daemon", wraps=pairwise.start_daemon, side_effect=outcomes
+            pairwise, "start_daemon", wraps=start_daemon, side_effect=outcomes
         ).start()
     dist.barrier()
     if rank == 0:
