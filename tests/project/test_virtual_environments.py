@@ -53,7 +53,9 @@ def fake_python(version: str, *, name: str = "", pip_status: int = 0) -> str:
 def run(*command: str, **variables: str) -> subprocess.CompletedProcess[str]:
     # Start from an empty environment, or a surrounding make would pass on its variables.
     variables["PATH"] = f"{Path('bin').absolute()}{os.pathsep}{os.environ['PATH']}"
-    return subprocess.run(command, env=variables, capture_output=True, text=True, check=False)
+    return subprocess.run(
+        command, env=variables, capture_output=True, text=True, check=False, start_new_session=True
+    )
 
 
 def installs() -> list[str]:
@@ -130,6 +132,17 @@ def test_failed_first_installation_starts_over() -> None:
     assert run("make", "demo").returncode == 0
     assert installs() == ["3.14.0", "3.12.1"]
     assert not leftover.exists()
+
+
+def test_interrupted_creation_starts_over() -> None:
+    interpreter = Path("bin", fake_python("3.12.1", name="python3"))
+    # Like Ctrl-C, this signals make and all its children.
+    interpreter.write_text(interpreter.read_text().replace('"$3/bin" &&', '"$3/bin" && kill 0 &&'))
+    assert run("make", "demo").returncode != 0
+
+    fake_python("3.12.1", name="python3")
+    assert run("make", "demo").returncode == 0
+    assert installs() == ["3.12.1"]
 
 
 def test_environment_is_recreated_if_its_python_was_uninstalled() -> None:
