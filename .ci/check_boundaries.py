@@ -21,7 +21,9 @@ PARALLEL = Path("collectives/parallel")
 TORCH_INTERNALS = Path("collectives/_utils/torch_internals.py")
 PARALLEL_TORCH_INTERNALS = PARALLEL / "torch_internals.py"
 REPORTING = Path("collectives/_utils/reporting.py")
-EMULATORS = [["tests", "support", name] for name in ("hosts", "cuda_emulator", "echo")]
+EMULATORS = [
+    ["tests", "support", name] for name in ("hosts", "cuda_emulator", "simulated_nccl", "echo")
+]
 # These files connect parallel to the core, so they're allowed to use the core's private names.
 BRIDGES = (PARALLEL / "_core.py", PARALLEL / "hf_trainer.py")
 # Matches "(rank 0 of 2)" in an f-string, once its replacement fields are reduced to {}.
