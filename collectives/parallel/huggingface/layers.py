@@ -55,6 +55,7 @@ from .attention import (
 )
 from .cache import find_caches
 from .compiling import compile_only_callees, skip_deprecation_wrapper
+from .hub_kernels import guard_kernels
 from .kernels import has_sharded_argument
 from .masks import LazyMask, MaskRecipe
 from .routers import recorded_router_logits, records_router_logits, router_layout
@@ -207,6 +208,7 @@ class LayerForward(ProbedForward, Attachment):
 
         def restore(_grad: Tensor) -> None:
             conversion.inner_outputs = inner_outputs
+            guard_kernels(self.module)  # A call to train() may have installed them again.
 
         for x in _tensors_in(output):
             if x.requires_grad:

@@ -114,6 +114,47 @@ def test_local_layers_keep_their_kernels(device_map: bool, tmp_path: Path) -> No
     assert launches() == {"norm": 8, "activation": 4, "rotary": 4}
 
 
+@pytest.mark.slow
+@pytest.mark.emulator
+@pytest.mark.parametrize("name", ["lfm2", "qwen3_next"])
+@accelerator.ranks(2)
+def test_mode_changes_before_a_checkpoint_is_recomputed(name: str, tmp_path: Path) -> None:
+    def step(model: Any, batch: Batch) -> tuple[Tensor, Tensor]:
+        loss = model.train()(**batch).loss
+        with torch.no_grad():
+            teacher_loss = model.eval()(**batch).loss
+        model.train()
+        (loss * teacher_loss).backward()
+        return loss.detach(), torch.cat([p.grad.flatten() for p in model.parameters()])
+
+    use_local_kernels(tmp_path)
+    exchange = Exchange(Ring, RawDDPAdapter())
+    original = reloaded(small_model(name), tmp_path)
+    original.gradient_checkpointing_enable()
+    model = context_parallel(deepcopy(original), exchange)
+    check_step(exchange, model, original, make_batch("plain"), step)
+
+
+@pytest.mark.slow
+@pytest.mark.emulator
+@pytest.mark.filterwarnings("ignore:`past_key_values` is deprecated:FutureWarning")  # in Liger
+@accelerator.ranks(2, timeout=120)
+def test_liger_without_a_trainer() -> None:
+    complete_interpreter()
+    from liger_kernel.transformers import apply_liger_kernel_to_llama
+
+    exchange = Exchange(Ring, RawDDPAdapter())
+    batch = make_batch("plain", 5, 1)
+    original = small_model(num_hidden_layers=1).cuda()
+    model = deepcopy(original)
+    apply_liger_kernel_to_llama(model=model, fused_linear_cross_entropy=False)
+    check_step(exchange, context_parallel(model, exchange), original, batch)
+
+    created_later = context_parallel(small_model(num_hidden_layers=1).cuda(), exchange)
+    with pytest.raises(ArgumentError, match="turn Liger off"):
+        created_later(**on_gpu(batch))
+
+
 @pytest.mark.emulator
 @pytest.mark.sample("ranks=2-hooks")
 @pytest.mark.parametrize("reason", ["hooks", "embedding"])

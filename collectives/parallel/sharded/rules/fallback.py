@@ -209,8 +209,8 @@ def _reject_memory_access(func: Function, x: Tensor, /, *args: object, **kwargs:
     hint = (
         "Call collectives.parallel.full_tensor to get the full tensor, or to_local to get this"
         " rank's shard. To run your own Triton or CUDA kernel, use local_map. If the kernel comes"
-        " from Liger, pass use_liger_kernel=False to the Trainer's arguments. If it comes from the"
-        " Hugging Face Hub, pass use_kernels=False to from_pretrained."
+        " from Liger, turn Liger off, e.g. pass use_liger_kernel=False to the Trainer's arguments."
+        " If it comes from the Hugging Face Hub, pass use_kernels=False to from_pretrained."
     )
     raise unsupported(x, f"{name} needs a tensor with its own storage", hint)
 
