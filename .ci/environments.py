@@ -165,7 +165,8 @@ def explain_variable(variable: str, oldest: str, newest: str) -> str:
     example = COMMON if supports_common else newest
     return (
         f"Install a supported version if you don't have one, and set {variable} to it, "
-        f"e.g. by putting {variable}=python{example} in front of your command."
+        f"e.g. by putting {variable}=python{example} in front of your command. "
+        f"If you already passed {variable}=, change that instead."
     )
 
 
