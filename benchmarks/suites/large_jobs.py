@@ -180,7 +180,7 @@ MODEL_LEGEND = """\
 real host code for a call and its backward pass, along the code path for GPUs. Its envelopes are
 echoed straight back, and NCCL is replaced by a stub that does nothing. The times are lower bounds:
 they leave out the network, gloo, PyTorch's NCCL calls and waiting for other ranks. They vary by
-up to a factor of two between runs on our test machine, so focus on how they grow along each row."""
+up to a factor of five across our test machines, so focus on how they grow along each row."""
 
 
 def report() -> str:
