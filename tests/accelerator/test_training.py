@@ -120,7 +120,9 @@ def test_module_reads_the_size_before_fabric_moves_it(
 def test_module_on_the_cpu_and_a_group_without_a_device(rank: int, backend: str) -> None:
     accelerator.init_process_group(backend, eager=False)
     model = SizedByTheRanks()
-    device = accelerator.device() if backend == "nccl" else torch.device("cpu")
+    assert dist.group.WORLD is not None
+    is_bound = dist.group.WORLD.bound_device_id is not None  # torch 2.16 always binds a GPU.
+    device = accelerator.device() if backend == "nccl" or is_bound else torch.device("cpu")
     assert model.exchange.device == device
     assert model.to(device)(rank).tolist() == [1 - rank] * 2
 
