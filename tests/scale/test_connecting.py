@@ -138,7 +138,8 @@ def test_ranks_connect_to_a_root_that_held_the_gil_for_most_of_the_timeout() -> 
             ctypes.PyDLL(None).sleep(43)
         else:
             time.sleep(ring.rank / 8)  # The early ranks must leave room for the late ones.
-        gathered = ring.gather(torch.tensor([ring.rank]), dst=0)
+        # Shape discovery would wait for rank 0 before any new pair started to connect.
+        gathered = ring.gather(torch.tensor([ring.rank]), dst=0, shapes="same")
         if ring.rank == 0:
             assert gathered is not None
             assert gathered.tolist() == list(range(SIZE))
