@@ -36,7 +36,7 @@ def _fill_sizes(tensor: Tensor) -> Tensor:
 
 
 class EchoTransport:
-    """A transport for rank 0 whose peers instantly reply with a copy of its own envelope."""
+    """A transport for rank 0 whose peers instantly echo each envelope back."""
 
     rank = 0
 

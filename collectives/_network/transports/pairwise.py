@@ -274,7 +274,7 @@ class PairwiseBackend:
             if time.monotonic() > deadline:
                 raise TransportTimeoutError
             # gloo would wait forever for a peer that exited right after sending its address.
-            # Don't probe any earlier, or the probes would fill a stalled peer's backlog.
+            # Only probe once the peer has our address, or we'd fill a stalled peer's backlog.
             if pair.is_delivered and time.monotonic() > next_probe:
                 if self._is_lost(peer):
                     raise ConnectionLostError(peer)
