@@ -23,8 +23,8 @@ FLAT: dict[str, Call] = {
     "shift": lambda e, x: e.shift(x),
     "exchange": lambda e, x: e.exchange(to_left=x, to_right=x),
     "neighbor_all_reduce": lambda e, x: e.neighbor_all_reduce(x),
-    "halo_exchange": lambda e, x: e.halo_exchange(x, {0: "ring"}),
-    "halo_exchange, 2-D": lambda e, x: e.halo_exchange(x, {0: "y", 1: "x"}),
+    "halo_exchange": lambda e, x: e.halo_exchange(x, {0: "ring"}, mode="circular"),
+    "halo_exchange, 2-D": lambda e, x: e.halo_exchange(x, {0: "y", 1: "x"}, mode="circular"),
 }
 # Operations that connect every rank to all others, so their traffic grows.
 GROWING: dict[str, Call] = {

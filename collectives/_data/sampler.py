@@ -57,15 +57,17 @@ def distributed_sampler(
         exchange: An Exchange over all ranks in the job, even if the model's Exchange only covers a
             subgroup. The process group must already exist, so in Lightning, call this function in
             ``train_dataloader`` rather than ``__init__``.
-        replicate: The mesh axis or axes to replicate samples along. Optional if the topology only
-            has one axis.
+        replicate: Required. The mesh axis or axes whose ranks get the **same** samples, such as
+            ``"ring"`` on a Ring. With ``()``, every rank gets different samples, as with PyTorch's
+            ``DistributedSampler``.
         shuffle: Whether to shuffle the samples.
         seed: The seed for shuffling, which must be the same on all ranks.
         drop_last: Whether to drop the leftover samples if the dataset doesn't divide evenly across
             the data-parallel replicas. By default, some samples are repeated instead.
 
     Raises:
-        ArgumentError: If the dataset isn't map-style, or ``exchange`` only covers a subgroup.
+        ArgumentError: If ``replicate`` is missing, the dataset isn't map-style, or ``exchange``
+            only covers a subgroup.
         TopologyError: If the topology doesn't have the given axis.
 
     Example:
@@ -117,11 +119,20 @@ def find_replicas(exchange: Exchange, replicate: Axis | Sequence[Axis], operatio
     Args:
         exchange: An Exchange over a Ring or a Mesh.
         replicate: The axis or axes along which ranks share samples. See ``distributed_sampler``.
-        operation: The operation name to use in a ``TopologyError``.
+        operation: The operation name to use in errors.
     """
+    mesh, _ = find_axis(exchange.topology, 0, operation)
+    if replicate is None:
+        raise rank_error(
+            exchange,
+            operation,
+            "replicate= is required, because it decides which ranks get the same samples",
+            "If every rank should get different samples, as in plain DDP, pass replicate=(). If"
+            " some ranks work on the same samples (e.g. in tensor, pipeline, context or domain"
+            f" parallelism), pass the names of their axes, out of {mesh.axes}.",
+        )
     if isinstance(replicate, str) or not isinstance(replicate, Sequence):
         replicate = [replicate]
-    mesh, _ = find_axis(exchange.topology, 0, operation)
     replicated = {index_of_axis(mesh, axis, operation) for axis in replicate}
     other_axes = [axis for axis in range(len(mesh.axes)) if axis not in replicated]
     return group_along(mesh, exchange.rank, other_axes, operation)

@@ -33,9 +33,11 @@ class ExchangeBase(Generic[TopologyT_co]):
 
     @property
     def size(self) -> int:
-        """The number of ranks in the topology."""
+        """The number of ranks in the topology. ``size`` and ``world_size`` are the same."""
         size = self._read_ranks().size
         return operator.index(size)  # Keep Dynamo from making the size symbolic.
+
+    world_size = size  # The name that torch.distributed and Lightning use.
 
     @property
     def device(self) -> torch.device:

@@ -127,7 +127,7 @@ def _average_sparse(exchange: Exchange, replicas: Group, parameter: Tensor) -> T
         (rows,) = grad.indices()
         values = grad.values()
     for axis in replicas.axes:
-        rows, values = exchange.all_gather((rows, values), axis=axis)
+        rows, values = exchange.all_gather((rows, values), axis=replicas.mesh.axes[axis])
     values /= len(replicas.ranks)
     return torch.sparse_coo_tensor(rows[None], values, parameter.shape, check_invariants=False)
 

@@ -10,6 +10,7 @@ from torch import Tensor
 from .._group_exchanges import check_exchange_or_group, find_exchange
 from .._utils.precision import HALF_DTYPES
 from .._utils.reporting import describe_argument, rank_error
+from ..topology.mesh import reject_axis_number
 
 if TYPE_CHECKING:
     from .._group_exchanges import GroupOrMesh
@@ -49,7 +50,8 @@ def global_mean(
             The mask may cover multiple leading dimensions of ``x``, such as ``(batch, tokens)``. In
             that case, the mean is taken over all of those dimensions, and their sizes may differ
             across ranks.
-        axis: The mesh axis to average over, or a tuple of axes. Defaults to all ranks.
+        axis: The name of the mesh axis to average over, or a tuple of names. Defaults to all
+            ranks.
         group: The process group or one-dimensional ``DeviceMesh`` that shares the global batch, if
             you don't pass an Exchange. Defaults to all ranks.
 
@@ -75,6 +77,8 @@ def global_mean(
     check_exchange_or_group(_NAME, exchange, group)
     if exchange is None:
         exchange = find_exchange(group, x)
+    if type(axis) is int:
+        reject_axis_number(exchange.topology, axis, _NAME, "The mean is always taken over dim 0.")
     _check_rows(exchange, x)
     if mask is None:
         rows = x

@@ -55,19 +55,21 @@ def metric_sync_fn(exchange: Exchange, *, replicate: Axis | Sequence[Axis] = Non
 
     Args:
         exchange: An Exchange over all ranks in the job.
-        replicate: The mesh axis or axes that samples are replicated along, with the same meaning as
-            in :func:`distributed_sampler`. You can omit it if the topology has only one axis.
+        replicate: Required. The mesh axis or axes that samples are replicated along, with the same
+            meaning as in :func:`distributed_sampler`.
 
     Raises:
-        ArgumentError: Raised when the metric is computed if ``exchange`` covers only a subgroup, or
-            if the metric has non-tensor states, which it gathers without using ``dist_sync_fn``.
+        ArgumentError: Raised when the metric is computed if ``replicate`` is missing,
+            ``exchange`` covers only a subgroup, or the metric has non-tensor states, which it
+            gathers without using ``dist_sync_fn``.
         TopologyError: Raised when the metric is computed if the topology has no such axis.
 
     Example:
         >>> from torchmetrics import ConfusionMatrix
         >>> from adapters.raw_ddp import RawDDPAdapter
         >>> exchange = Exchange(Ring, RawDDPAdapter())
-        >>> metric = ConfusionMatrix("binary", dist_sync_fn=metric_sync_fn(exchange))
+        >>> sync = metric_sync_fn(exchange, replicate="ring")
+        >>> metric = ConfusionMatrix("binary", dist_sync_fn=sync)
         >>> metric.update(torch.tensor([0, 1, 1]), torch.tensor([0, 1, 0]))
         >>> metric.compute().tolist()
         [[1, 1], [0, 1]]

@@ -51,12 +51,6 @@ class Group:
         (axis,) = self.axes
         return self.mesh.axes[axis]
 
-    @property
-    def periodic(self) -> bool:
-        """Whether the group's axis wraps around. Only valid if the group has exactly one axis."""
-        (axis,) = self.axes
-        return self.mesh.periodic_axes[axis]
-
     def along(self, axes: Iterable[int]) -> Group:
         """Return this rank's group along other axes of the same mesh."""
         own_rank = self.ranks[self.position]

@@ -630,7 +630,9 @@ def test_batch_limits_and_samplers_under_a_trainer(rank: int) -> None:
     shuffled = DataLoader(dataset, batch_size=2, shuffle=True)
     backward = DataLoader(dataset, batch_size=2, sampler=range(6, -1, -1))
     unbatched = DataLoader(dataset, batch_size=None)
-    replicated = DataLoader(dataset, sampler=distributed_sampler(dataset, exchange))
+    replicated = DataLoader(
+        dataset, sampler=distributed_sampler(dataset, exchange, replicate="ring")
+    )
     for loader in (shuffled, backward, unbatched, replicated):
         make_trainer(namespace).fit(module, plain, loader)
         expect(module.results.pop(), range(7))

@@ -61,7 +61,7 @@ def test_sampler_rejects_invalid_arguments() -> None:
         with pytest.raises(ArgumentError, match="map-style"):
             distributed_sampler(iter([1]), Exchange(Ring, adapter))  # type: ignore[arg-type]
         with pytest.raises(TopologyError, match="distributed_sampler"):
-            distributed_sampler([1], Exchange(Mesh((1, 1)), adapter))
+            distributed_sampler([1], Exchange(Mesh((1, 1)), adapter), replicate="ring")
 
     simulate(1, program)
 
@@ -96,10 +96,10 @@ def test_sampler_rejects_a_subgroup_and_its_fixes_work(rank: int, world_size: in
     assert list(DistributedSampler(data, replicas, replica, shuffle=False)) == expected
 
     alone = Exchange(Ring, RawDDPAdapter(alone=True))
-    assert len(distributed_sampler(data, alone)) == 6
-    assert simulate(1, lambda adapter: len(distributed_sampler(data, Exchange(Ring, adapter)))) == [
-        6
-    ]
+    assert len(distributed_sampler(data, alone, replicate=())) == 6
+    assert simulate(
+        1, lambda adapter: len(distributed_sampler(data, Exchange(Ring, adapter), replicate=()))
+    ) == [6]
 
 
 @pytest.mark.filterwarnings("ignore::UserWarning")  # Lightning advises on workers.

@@ -37,13 +37,17 @@ def gather(exchange: Exchange, x: Tensor) -> Tensor:
     return x if rows is None else rows
 
 
+def halo_mode(exchange: Exchange[Any]) -> Any:
+    return "circular" if all(exchange.topology.periodic_axes) else "zeros"
+
+
 CALLS: dict[str, Call] = {
     "shift": lambda e, x: e.shift(x, axis=AXIS),
     "permute": lambda e, x: e.permute(x, [(0, 2), (2, 1)], axis=AXIS),
     "exchange": lambda e, x: torch.cat(e.exchange(to_left=x, to_right=2 * x, axis=AXIS)),
     "ring_pass": lambda e, x: torch.cat([block for _, block in e.ring_pass(x, axis=AXIS)]),
-    "halo_exchange": lambda e, x: e.halo_exchange(x, {0: AXIS}, (1, 2)),
-    "halo_reduce": lambda e, x: e.halo_reduce(x, {0: AXIS}, (1, 2)),
+    "halo_exchange": lambda e, x: e.halo_exchange(x, {0: AXIS}, (1, 2), halo_mode(e)),
+    "halo_reduce": lambda e, x: e.halo_reduce(x, {0: AXIS}, (1, 2), halo_mode(e)),
     "all_gather": lambda e, x: e.all_gather(x, axis=AXIS),
     "all_reduce": lambda e, x: e.all_reduce(x, "mean", axis=AXIS),
     "reduce_scatter": lambda e, x: e.reduce_scatter(x, 0, "mean", axis=AXIS),
@@ -73,7 +77,7 @@ def run(call: Call, topology: Topology, seeds: Sequence[int]) -> list[tuple[Tens
     return simulate(topology.size, program)
 
 
-NON_PERIODIC_CALLS = ["shift", "exchange", "ring_pass", "halo_exchange", "halo_reduce"]
+NON_PERIODIC_CALLS = ["shift", "exchange", "halo_exchange", "halo_reduce"]
 
 
 @pytest.mark.parametrize(
@@ -86,6 +90,13 @@ def test_an_axis_acts_as_a_ring(name: str, periodic: bool) -> None:
         on_ring = run(CALLS[name], Ring(3, periodic=periodic), ranks)
         along_axis = [on_mesh[rank] for rank in ranks]
         torch.testing.assert_close(along_axis, on_ring, atol=1e-12, rtol=1e-12)
+
+
+@pytest.mark.parametrize("name", ["ring_pass", "ring_attention", "ClipLoss", "SigLipLoss"])
+def test_visits_every_rank_even_if_the_axis_is_not_periodic(name: str) -> None:
+    on_mesh = run(CALLS[name], Mesh((3, 2), axes=(AXIS, "other")), range(6))
+    on_ring = run(CALLS[name], Ring(3), [1, 3, 5])
+    torch.testing.assert_close(on_mesh[1::2], on_ring, atol=1e-12, rtol=1e-12)
 
 
 def test_tuples_of_axes_that_share_an_axis_are_different_groups() -> None:

@@ -174,7 +174,7 @@ def shift_with_value(exchange: Exchange, x: Tensor, value: object = 1) -> Any:
 
 def halo_into_buffer(exchange: Exchange, x: Tensor, width: int = 1) -> Tensor:
     out = torch.empty(len(x) + 2 * width, *x.shape[1:], dtype=x.dtype, device=x.device)
-    exchange.halo_exchange(x.detach(), {0: 0}, width, out=out)
+    exchange.halo_exchange(x.detach(), {0: 0}, width, out=out, mode="circular")
     return out
 
 
@@ -367,7 +367,7 @@ def test_another_option(name: str) -> None:
 
 
 def halo_along(name: str, exchange: Exchange, x: Tensor, axis: int) -> Any:
-    return getattr(exchange, name)(x, {0: axis})
+    return getattr(exchange, name)(x, {0: axis}, mode="circular")
 
 
 ALONG_AN_AXIS: dict[str, Callable[..., Any]] = {
@@ -415,7 +415,7 @@ def test_arguments_that_are_changed_in_place() -> None:
                 *ring.shift(tree),
                 ring.permute(x, pairs),
                 ring.reduce_scatter(x, sizes=sizes),
-                ring.halo_exchange(x, dims),
+                ring.halo_exchange(x, dims, mode="circular"),
                 ring.neighbor_all_reduce(x, weights),
             ]
 
@@ -889,7 +889,7 @@ def test_another_option_on_one_rank_after_healthy_steps(name: str) -> None:
 def test_an_error_names_the_line_of_its_own_call(name: str, phase: str) -> None:
     """The same call was first made from another line, and so was the call just before."""
     owner, _, operation = name.rpartition(".")
-    arguments = [{0: 0}] if operation == "halo_exchange" else []
+    arguments = [{0: 0}, 1, "circular"] if operation == "halo_exchange" else []
 
     def from_one_line(call: Callable[..., Tensor], x: Tensor) -> Tensor:
         return call(x, *arguments)

@@ -123,7 +123,7 @@ def test_a_metric_that_misreads_the_states_of_a_single_rank() -> None:
     choices: list[Any] = [
         {"sync_on_compute": False},
         {},
-        {"dist_sync_fn": metric_sync_fn(exchange)},
+        {"dist_sync_fn": metric_sync_fn(exchange, replicate=0)},
     ]
     for options in choices:
         metric = NormalizedRootMeanSquaredError(num_outputs=6, **options)
@@ -180,7 +180,7 @@ def test_the_sync_function_rejects_a_subgroup_and_its_fix_works() -> None:
     mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("data", "y"))
     exchange = Exchange.from_device_mesh(mesh["y"])
     total = shard(torch.ones(6), exchange, {0: "y"}).sum()
-    rejected = SumMetric(dist_sync_fn=metric_sync_fn(exchange))
+    rejected = SumMetric(dist_sync_fn=metric_sync_fn(exchange, replicate=0))
     rejected.update(total)
     with pytest.raises(ArgumentError, match="process_group= to the data-parallel group"):
         rejected.compute()
@@ -197,11 +197,15 @@ class Classifier(LightningModule):
         self.exchange = Exchange(Ring, LightningAdapter(self))
         self.model = domain_parallel(nn.AdaptiveAvgPool1d(1), self.exchange, dims={2: "ring"})
         self.unused = nn.Linear(1, 1)
-        self.matrix = ConfusionMatrix("binary", dist_sync_fn=metric_sync_fn(self.exchange))
+        self.matrix = ConfusionMatrix(
+            "binary", dist_sync_fn=metric_sync_fn(self.exchange, replicate="ring")
+        )
 
     def val_dataloader(self) -> Any:
         samples: Any = list(zip(SCORES[:, None], LABELS[:, 0], strict=True))
-        return DataLoader(samples, sampler=distributed_sampler(samples, self.exchange))
+        return DataLoader(
+            samples, sampler=distributed_sampler(samples, self.exchange, replicate="ring")
+        )
 
     def validation_step(self, batch: list[Tensor]) -> None:
         self.matrix.update(self.model(batch[0]).flatten(), batch[1])

@@ -14,14 +14,14 @@ from collectives.testing import simulate
 
 
 class ShardConv1d(nn.Conv1d):
-    """Computes this rank's shard of ``nn.Conv1d(..., 3, padding=1)`` applied to the full input."""
+    """Computes this rank's shard of a circular ``nn.Conv1d(..., 3, padding=1)``."""
 
     def __init__(self, exchange: Exchange, in_channels: int = 1, out_channels: int = 1) -> None:
         super().__init__(in_channels, out_channels, kernel_size=3)
         self.exchange = exchange
 
     def forward(self, x: Tensor) -> Tensor:
-        return super().forward(self.exchange.halo_exchange(x, {2: 0}))
+        return super().forward(self.exchange.halo_exchange(x, {2: 0}, mode="circular"))
 
 
 class ResNet(nn.Module):

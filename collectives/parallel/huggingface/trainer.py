@@ -500,7 +500,7 @@ class _ReplicaAccelerator(_AcceleratorBase):  # type: ignore[misc]
         leaves, spec = pytree.tree_flatten(full_tensor(tensor))
         for axis in reversed(replicas.axes):  # Replicas are numbered in row-major order.
             with torch.no_grad():
-                leaves = replicas.exchange.all_gather(leaves, axis=axis)
+                leaves = replicas.exchange.all_gather(leaves, axis=replicas.group.mesh.axes[axis])
         return pytree.tree_unflatten(leaves, spec)
 
     def gather_for_metrics(self, input_data: object, use_gather_object: bool = False) -> object:

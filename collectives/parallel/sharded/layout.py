@@ -41,7 +41,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
@@ -50,6 +50,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
 
     from ... import Exchange
+    from ...topology import Cartesian
     from .._core import Group
 
 Integers = NDArray[np.int64]
@@ -285,6 +286,12 @@ class Layout:
         for split in self.splits.values():
             axes += split.group.axes
         return tuple(sorted(axes))
+
+    @property
+    def axis_names(self) -> list[str]:
+        """The names of :attr:`axes`."""
+        mesh = cast("Cartesian", self.exchange.topology)
+        return [mesh.axes[axis] for axis in self.axes]
 
     @property
     def shard_count(self) -> int:

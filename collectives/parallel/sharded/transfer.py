@@ -126,7 +126,7 @@ def _gather_rows(exchange: Exchange, local: Tensor, dim: int, split: Split) -> T
     coordinates = np.unravel_index(group.position, group.shape)
     with communicating():
         for index in reversed(range(len(group.axes))):
-            axis = group.axes[index]
+            axis = group.mesh.axes[group.axes[index]]
             peer_count = group.shape[index]
             # The peers have the same coordinates as us on the earlier axes, and have already
             # gathered along the later ones.
@@ -151,7 +151,7 @@ def _all_to_all(
     is_new_even = len(set(new.counts)) == 1
     if is_old_even and is_new_even and len(group.axes) == 1:
         # All chunks have the same shape, so we can use a native collective if one is available.
-        (axis,) = group.axes
+        axis = group.axis_name
         with communicating():
             by_sender = exchange.all_to_all(by_receiver, new_dim, dim, axis=axis, shapes="same")
     else:

@@ -30,7 +30,9 @@ def test_zero_tensors_are_sent_as_zeros() -> None:
     assert exchange.shift(zeros).tolist() == [0, 0, 0]
     assert exchange.shift(zeros[1:]).tolist() == [0, 0]  # This data pointer is 4.
     assert all(block.eq(0).all() for _, block in exchange.ring_pass(zeros))
-    assert exchange.halo_exchange(zeros, {0: "ring"}, out=torch.ones(5)).eq(0).all()
+    assert (
+        exchange.halo_exchange(zeros, {0: "ring"}, out=torch.ones(5), mode="circular").eq(0).all()
+    )
 
 
 # ---- lazy negation -------------------------------------------------------------------------------

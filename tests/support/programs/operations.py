@@ -258,11 +258,9 @@ class RingPass(Operation):
         return [block for _, block in returned]
 
     def reference(self, xs: Tensors, rank: int) -> Tensors:
-        sources = [self.grid.source(rank, hop) for hop in range(self.grid.length)]
-        return [xs[source] for source in sources if source is not None]
-
-    def needs_join(self, api: str) -> bool:
-        return not self.grid.wraps  # A rank forwards even the last block that it receives.
+        blocks = self.grid.line(xs, rank)
+        position = self.grid.position(rank)
+        return [blocks[position - hop] for hop in range(self.grid.length)]
 
     def has_new_results(self) -> bool:
         return False  # The first block is the input, and the rest are forwarded.
@@ -341,7 +339,7 @@ class HaloExchange(Operation):
         rows = tuple(heights[grid.position(rank)] for rank in grid.ranks)
         width = choose.one_of([(1, 1), (1, 0), (0, 2), (2, 1), (2, 2)])
         has_walls = not all(grid.periodic[axis] for axis in axes)
-        mode = choose.one_of(["zeros", "replicate", "reflect"]) if has_walls else "zeros"
+        mode = choose.one_of(["zeros", "replicate", "reflect"]) if has_walls else "circular"
         return cls(grid, rows, axes, width, mode)
 
     def along(self, choose: Choices, axis: int) -> Self:

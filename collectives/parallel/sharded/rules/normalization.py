@@ -406,7 +406,7 @@ def _gather_statistics(
     own_row = torch.cat([local.mean, local.invstd, own_count])
     rows = own_row[None]
     with communicating():
-        for axis in layout.axes:
+        for axis in layout.axis_names:
             rows = layout.exchange.all_gather(rows, axis=axis, shapes="same")
     channel_count = len(local.mean)
     widths = [channel_count, channel_count, 1]

@@ -414,7 +414,7 @@ def _unique(
     require(not return_counts, "return_counts=False")
     values = func(localize(x, layout), is_sorted)[0]
     with communicating():
-        for axis in layout.axes:
+        for axis in layout.axis_names:
             values = layout.exchange.all_gather(values, axis=axis)
     return func(values, is_sorted)
 
