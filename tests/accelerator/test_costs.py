@@ -241,7 +241,7 @@ def test_messages_along_an_axis_are_sent_on_its_communicator() -> None:
     results = [
         *mesh.exchange(to_left=x, to_right=x, axis="context"),
         *[block for _, block in mesh.ring_pass(x, axis="context")],
-        mesh.halo_exchange(x, {2: "context"}),
+        mesh.halo_exchange(x, {2: "context"}, mode="circular"),
         mesh.scatter(mesh.gather(x, 1, axis="context"), 1, axis="context"),
         mesh.all_gather(x, axis="context"),
         ring_attention(x, x, x, mesh, axis="context"),

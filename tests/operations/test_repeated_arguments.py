@@ -109,6 +109,7 @@ TENSOR = Forms(TENSORS, invalid=[SPARSE, [X], None])
 TREE = Forms([*TENSORS, [X], (X,), {"a": X}, {"b": X}], invalid=[SPARSE, [X, object()]])
 FLAG = Forms([True])
 AXIS = Forms(["y"], same=[0, np.int64(0)], invalid=["z", 2, 0.0, False, {"x"}])
+AXIS_NAME = Forms(["y"], invalid=["z", 0, 2, 0.0, False, {"x"}])  # For operations that take dim=.
 OFFSET = integer(1, other=[-1, 0, 2], invalid=[None])
 ROOT = integer(0, other=[1], invalid=[2, -1, None])
 STEP = integer(0, other=[1], invalid=[-1, None])
@@ -328,23 +329,23 @@ TABLE = {
     "consensus_distance": Row({"params": [NO_GRAD]}, params=PARAMS),
     "all_gather": Row(
         ALONG_X,
-        tree=TREE, dim=DIM, axis=AXIS, sizes=GATHER_SIZES, shapes=USUALLY_DISCOVER, async_op=FLAG,
+        tree=TREE, dim=DIM, axis=AXIS_NAME, sizes=GATHER_SIZES, shapes=USUALLY_DISCOVER, async_op=FLAG,
     ),
     "all_gather, sizes": Row(ALONG_X | {"sizes": (8, 8)}, tree=Forms(invalid=[with_grad(6, 8)])),
     "gather": Row(
         ALONG_X | {"dst": 0},
-        tree=TREE, dst=ROOT, dim=DIM, axis=AXIS, sizes=GATHER_SIZES, shapes=USUALLY_DISCOVER,
+        tree=TREE, dst=ROOT, dim=DIM, axis=AXIS_NAME, sizes=GATHER_SIZES, shapes=USUALLY_DISCOVER,
     ),
     # With discovery, only the source would reject a bad dim or sizes, and its peer would wait.
     "scatter": Row(
         ALONG_X | {"src": 0, "shapes": "same"},
-        tree=TREE, src=ROOT, dim=DIM, axis=AXIS, sizes=SPLIT_SIZES, shapes=USUALLY_SAME,
+        tree=TREE, src=ROOT, dim=DIM, axis=AXIS_NAME, sizes=SPLIT_SIZES, shapes=USUALLY_SAME,
     ),
     "scatter, discovering": Row(
         ALONG_X | {"src": 0}, tree=TREE, dim=Forms(DIM.other), sizes=Forms(SPLIT_SIZES.other)
     ),
     "reduce_scatter": Row(
-        ALONG_X, tree=TREE, dim=DIM, op=OP, axis=AXIS, sizes=SPLIT_SIZES, async_op=FLAG
+        ALONG_X, tree=TREE, dim=DIM, op=OP, axis=AXIS_NAME, sizes=SPLIT_SIZES, async_op=FLAG
     ),
     "reduce_scatter, columns": Row(
         ALONG_X | {"dim": 1, "sizes": (3, 5)},
@@ -359,7 +360,7 @@ TABLE = {
     ),
     "all_to_all": Row(
         ALONG_X,
-        tree=TREE, dim=DIM, cat_dim=CAT_DIM, axis=AXIS, sizes=SPLIT_SIZES, cat_sizes=CAT_SIZES,
+        tree=TREE, dim=DIM, cat_dim=CAT_DIM, axis=AXIS_NAME, sizes=SPLIT_SIZES, cat_sizes=CAT_SIZES,
         shapes=USUALLY_DISCOVER, async_op=FLAG,
     ),
     "broadcast": Row(ALONG_X | {"src": 0}, tree=TREE, src=ROOT, axis=AXIS, shapes=USUALLY_DISCOVER),

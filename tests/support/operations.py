@@ -137,8 +137,12 @@ OPERATIONS: dict[str, Operation] = {
         lambda e, x: ring_attention(x[None, None], x[None, None], x.sin()[None, None], e)[0, 0],
         attended, exact=False, compiles=False,
     ),
-    "halo_exchange": Operation(lambda e, x: e.halo_exchange(x, {0: "ring"}, mode="circular"), with_halo),
-    "halo_reduce": Operation(lambda e, x: e.halo_reduce(x, {0: "ring"}, mode="circular"), reduced_halo, exact=False),
+    "halo_exchange": Operation(
+        lambda e, x: e.halo_exchange(x, {0: "ring"}, mode="circular"), with_halo
+    ),
+    "halo_reduce": Operation(
+        lambda e, x: e.halo_reduce(x, {0: "ring"}, mode="circular"), reduced_halo, exact=False
+    ),
     "neighbor_all_gather": Operation(
         lambda e, x: torch.stack(e.neighbor_all_gather(x)),
         lambda xs, r: torch.stack([xs[r - 1], xs[(r + 1) % len(xs)]]),
