@@ -329,7 +329,8 @@ TABLE = {
     "consensus_distance": Row({"params": [NO_GRAD]}, params=PARAMS),
     "all_gather": Row(
         ALONG_X,
-        tree=TREE, dim=DIM, axis=AXIS_NAME, sizes=GATHER_SIZES, shapes=USUALLY_DISCOVER, async_op=FLAG,
+        tree=TREE, dim=DIM, axis=AXIS_NAME, sizes=GATHER_SIZES, shapes=USUALLY_DISCOVER,
+        async_op=FLAG,
     ),
     "all_gather, sizes": Row(ALONG_X | {"sizes": (8, 8)}, tree=Forms(invalid=[with_grad(6, 8)])),
     "gather": Row(
