@@ -140,7 +140,7 @@ def _warn_if_detaching(
         warnings.warn(
             f"{operation} is not differentiable, but it was given a tensor that requires grad"
             f" {at_rank(exchange)}. The tensor won't get a gradient from the rank that receives"
-            f" it. Use {alternative} instead, or detach the tensor if this is intended.",
+            f" it. Use {alternative} instead. If you don't need its gradient, detach the tensor.",
             stacklevel=3,
         )
 

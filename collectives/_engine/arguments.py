@@ -84,7 +84,7 @@ def validate_tensor(communicator: Communicator, operation: str, x: Tensor) -> Te
                 communicator,
                 operation,
                 problem,
-                "Exchange the plain tensors that it wraps instead.",
+                "Convert it to a plain tensor with the same values first.",
             )
     # Creating an alias also unwraps tensors that escaped from a finished torch.func transform.
     return x.as_subclass(Tensor)
@@ -96,17 +96,18 @@ def _find_rejection_reason(x: Tensor) -> tuple[str, str] | None:
     if is_subclass and hasattr(x, "fake_mode"):
         return "a fake tensor has no data to send", "Pass a real tensor."
     if is_subclass and hasattr(x, "to_local"):
-        return "a DTensor spans multiple ranks", "Exchange its local shard, x.to_local(), instead."
+        return (
+            "a DTensor spans multiple ranks",
+            "Pass x.full_tensor() for its full value, or x.to_local() if you only want this rank's"
+            " shard or partial sum.",
+        )
     if x.is_nested:
         return (
             "a nested tensor doesn't have a single shape",
-            "Exchange x.values() and x.offsets() instead.",
+            "To shift or gather it, send its values and the length of each sample.",
         )
     if x.layout is not torch.strided:
-        return (
-            f"expected a dense tensor, got layout {x.layout}",
-            "Exchange its indices and values instead.",
-        )
+        return f"expected a dense tensor, got layout {x.layout}", "Pass x.to_dense() instead."
     if x.is_meta:
         return "a meta tensor has no data to send", "To specify a result's shape, use like=."
     return None
@@ -122,9 +123,7 @@ def check_device_and_dtype(
         raise rank_error(communicator, operation, problem, f"Move it with x.to('{group_device}').")
     if dtype in _QUANTIZED:
         problem = "a quantized tensor would lose its scale"
-        raise rank_error(
-            communicator, operation, problem, "Exchange x.int_repr() and the scale instead."
-        )
+        raise rank_error(communicator, operation, problem, "Pass x.dequantize() instead.")
 
 
 def common_device(
@@ -211,7 +210,7 @@ def check_number_of_tensors(where: Ranked, plan: Plan, routes: Iterable[Route]) 
             where,
             plan.operation,
             f"expected at most {MAX_GRADIENTS} tensors per peer in grad mode, got {most}",
-            "Concatenate them, or split them across multiple calls.",
+            "Split them across multiple calls.",
         )
 
 
@@ -225,7 +224,7 @@ def check_fill(where: Ranked, plan: Plan, specs: Sequence[Spec], fill: object) -
             where,
             plan.operation,
             f"fill must be a number, got {type(fill).__name__}",
-            "To fill with a tensor, replace the result after the exchange.",
+            "To fill with a tensor, replace the result on the ranks that have no sender.",
         )
     if fill == 0:
         return
@@ -235,7 +234,7 @@ def check_fill(where: Ranked, plan: Plan, specs: Sequence[Spec], fill: object) -
                 where,
                 plan.operation,
                 f"fill={fill!r} cannot be represented in {dtype}",
-                "Use a different fill value, or send each dtype separately.",
+                "Send that dtype in a separate call, with a fill value that it can represent.",
             )
 
 

@@ -117,7 +117,8 @@ class AsyncRequest(Request):
                 self._call.plan.operation,
                 "a CUDA graph is being captured, but this exchange started before the capture, so"
                 " replays wouldn't repeat it",
-                "Call wait() before the capture, or start the exchange inside it.",
+                "Start the exchange inside the capture. If replays should all use this one result,"
+                " call wait() before the capture instead.",
             )
         self.complete()
         results = self.results

@@ -27,7 +27,8 @@ def check_captured_exchange(endpoint: Endpoint, communicator: Communicator, oper
             "a CUDA graph is being captured, and its replays cannot verify that all ranks make the"
             " same calls",
             "Move the exchange outside the capture. Alternatively, create the Exchange with"
-            " verify=False and make sure that all ranks capture and replay together.",
+            " verify=False, which turns None gradients into zeros, and make sure that all ranks"
+            " capture and replay together.",
         )
     if communicator.size > 1 and not communicator.connection.has_device_backend:
         raise rank_error(
@@ -75,5 +76,6 @@ def check_captured_call(call: Call) -> None:
             operation,
             "a CUDA graph is being captured, but this call hasn't run before, so it may need to"
             " connect to other ranks",
-            "Warm up by running the same step with the same shapes before the capture.",
+            "Warm up by running the first step eagerly, and capture a later one with the same"
+            " shapes.",
         )

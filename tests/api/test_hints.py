@@ -15,7 +15,8 @@ import pytest
 import torch
 from torch import Tensor
 
-from collectives import Adapter, Exchange, Ring
+from collectives import Adapter, Exchange, Ring, even_steps
+from collectives.nn import global_mean
 from collectives.testing import simulate
 
 UNEVEN = (3, 1, 2)
@@ -51,7 +52,141 @@ HINTS: dict[str, Hint] = {}
 # ---- mismatched calls and the engine -------------------------------------------------------------
 
 
-# (engine rows)
+def info_nce(queries: Tensor, keys: Tensor, offset: int) -> Tensor:
+    targets = offset + torch.arange(len(queries))
+    return torch.nn.functional.cross_entropy(queries.sin() @ keys.T, targets, reduction="none")
+
+
+def uneven_info_nce(ring: Exchange, x: Tensor) -> Tensor:
+    sizes = ring.all_gather(torch.tensor(len(x)))
+    offset = int(sizes[: ring.rank].sum())
+    return global_mean(info_nce(x, ring.all_gather(x), offset), ring)
+
+
+def global_info_nce(batches: list[Tensor]) -> list[Tensor]:
+    return [info_nce(torch.cat(batches), torch.cat(batches), 0).mean()] * 3
+
+
+UNEVEN_SIZES = (
+    "also replace any offset like rank * len(x) with the sum of the earlier ranks' sizes, and any"
+    " local mean with collectives.nn.global_mean"
+)
+
+HINTS["stacked_gather_of_uneven_batches"] = Hint(
+    mistake=lambda ring, x: info_nce(
+        x, ring.all_gather(x[None]).flatten(0, 1), ring.rank * len(x)
+    ).mean(),
+    words=UNEVEN_SIZES,
+    fixed=uneven_info_nce,
+    single_process=global_info_nce,
+)
+
+HINTS["same_shapes_with_uneven_batches"] = Hint(
+    mistake=lambda ring, x: info_nce(
+        x, ring.all_gather(x, shapes="same"), ring.rank * len(x)
+    ).mean(),
+    words=f"remove it to allow uneven sizes.\nWith uneven sizes, {UNEVEN_SIZES}",
+    fixed=uneven_info_nce,
+    single_process=global_info_nce,
+)
+
+HINTS["shift_of_uneven_batches"] = Hint(
+    mistake=lambda ring, x: ring.shift(x).square().mean(0),
+    words=f"Pass shapes='discover' to shift on all ranks. With uneven sizes, {UNEVEN_SIZES}",
+    fixed=lambda ring, x: global_mean(ring.shift(x, shapes="discover").square(), ring),
+    single_process=lambda batches: [torch.cat(batches).square().mean(0)] * 3,
+)
+
+HINTS["mean_of_uneven_batches"] = Hint(
+    mistake=lambda ring, x: ring.all_reduce(x, "mean").mean(0),
+    words="use collectives.nn.global_mean, with the same Exchange",
+    fixed=lambda ring, x: global_mean(x, ring),
+    single_process=lambda batches: [torch.cat(batches).mean(0)] * 3,
+)
+
+
+def evaluate_all_batches(ring: Exchange, x: Tensor) -> Tensor:
+    batches = even_steps(x.split(1), ring, mode="max_size")
+    return torch.cat([ring.all_gather(x[:0] if batch is None else batch) for batch in batches])
+
+
+HINTS["fewer_evaluation_batches"] = Hint(
+    mistake=lambda ring, x: [ring.all_gather(batch) for batch in x.split(1)],
+    words="for evaluation, pass mode='max_size' and treat None as an empty batch",
+    fixed=evaluate_all_batches,
+    single_process=lambda batches: (
+        [torch.cat([x[step : step + 1] for step in range(3) for x in batches])] * 3
+    ),
+)
+
+
+def shift_along_line(ring: Exchange, x: Tensor, line: Ring | Callable[[int], Ring]) -> Tensor:
+    return Exchange(line, ring._adapter).shift(x)
+
+
+HINTS["topology_of_another_size"] = Hint(
+    mistake=lambda ring, x: shift_along_line(ring, x, Ring(4, periodic=False)),
+    words="pass a function of the size that builds this topology with the same options",
+    fixed=lambda ring, x: shift_along_line(ring, x, lambda size: Ring(size, periodic=False)),
+    single_process=lambda batches: [torch.zeros_like(batches[0]), batches[0], batches[1]],
+    batch_sizes=EVEN,
+)
+
+HINTS["each_rank_lists_only_its_pair"] = Hint(
+    mistake=lambda ring, x: ring.permute(x, [(ring.rank, (ring.rank + 1) % 3)]),
+    words="make one permute call that lists every rank's (src, dst) pair",
+    fixed=lambda ring, x: ring.permute(x, [(0, 1), (1, 2), (2, 0)]),
+    single_process=lambda batches: [batches[rank - 1] for rank in range(3)],
+    batch_sizes=EVEN,
+)
+
+HINTS["integer_placeholder"] = Hint(
+    mistake=lambda ring, x: ring.all_reduce(x.sum() if len(x) else torch.tensor(0)),
+    words="Use the real data's dtype on all ranks, even for a placeholder",
+    fixed=lambda ring, x: ring.all_reduce(x.sum() if len(x) else torch.tensor(0, dtype=x.dtype)),
+    single_process=lambda batches: [batches[0].sum() + batches[1].sum()] * 3,
+    batch_sizes=(3, 2, 0),
+)
+
+
+def backward_on_first_rank(ring: Exchange, x: Tensor) -> None:
+    loss = ring.all_gather(x).square().sum()
+    if ring.rank == 0:
+        loss.backward()  # type: ignore[no-untyped-call]
+
+
+def loss_on_first_rank(ring: Exchange, x: Tensor) -> Tensor:
+    loss = ring.all_gather(x).square().sum()
+    return loss if ring.rank == 0 else torch.zeros(())
+
+
+HINTS["backward_on_one_rank"] = Hint(
+    mistake=backward_on_first_rank,
+    words="use torch.zeros(()) on any rank whose loss shouldn't count",
+    fixed=loss_on_first_rank,
+    single_process=lambda batches: [torch.cat(batches).square().sum(), *torch.zeros(2)],
+)
+
+
+def gather_with_grad_mode(ring: Exchange, x: Tensor, *, enabled: bool) -> Tensor:
+    with torch.set_grad_enabled(enabled):
+        return ring.all_gather(x)
+
+
+HINTS["no_grad_on_one_rank"] = Hint(
+    mistake=lambda ring, x: gather_with_grad_mode(ring, x, enabled=ring.rank > 0),
+    words="Make this call with grad mode enabled on all ranks",
+    fixed=lambda ring, x: gather_with_grad_mode(ring, x, enabled=True),
+    single_process=lambda batches: [torch.cat(batches)] * 3,
+)
+
+HINTS["sparse_sum"] = Hint(
+    mistake=lambda ring, x: ring.all_reduce(x.to_sparse()),
+    words="Pass x.to_dense() instead",
+    fixed=lambda ring, x: ring.all_reduce(x.to_sparse().to_dense()),
+    single_process=lambda batches: [torch.stack(batches).sum(0)] * 3,
+    batch_sizes=EVEN,
+)
 
 
 # ---- operations and topologies -------------------------------------------------------------------
