@@ -68,8 +68,8 @@ def global_info_nce(batches: list[Tensor]) -> list[Tensor]:
 
 
 UNEVEN_SIZES = (
-    "also replace any offset like rank * len(x) with the sum of the earlier ranks' sizes, and any"
-    " local mean with collectives.nn.global_mean"
+    "also replace any offset like rank * len(x) with the sum of the earlier ranks' sizes, and a"
+    " loss's mean over local samples with collectives.nn.global_mean"
 )
 
 HINTS["stacked_gather_of_uneven_batches"] = Hint(
@@ -152,7 +152,7 @@ HINTS["integer_placeholder"] = Hint(
 def backward_on_first_rank(ring: Exchange, x: Tensor) -> None:
     loss = ring.all_gather(x).square().sum()
     if ring.rank == 0:
-        loss.backward()  # type: ignore[no-untyped-call]
+        loss.backward()
 
 
 def loss_on_first_rank(ring: Exchange, x: Tensor) -> Tensor:
