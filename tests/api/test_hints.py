@@ -16,6 +16,7 @@ import torch
 from torch import Tensor
 
 from collectives import Adapter, Exchange, Ring
+from collectives.parallel import from_local, local_map, to_local
 from collectives.testing import simulate
 
 UNEVEN = (3, 1, 2)
@@ -83,7 +84,76 @@ HINTS["directions_are_positional"] = Hint(
 # ---- sharded tensors -----------------------------------------------------------------------------
 
 
-# (parallel rows)
+def on_sharded(function: Callable[[Tensor], Tensor]) -> Program:
+    """Apply a function to the batches as one sharded tensor, and return this rank's rows."""
+
+    def program(ring: Exchange, x: Tensor) -> Tensor:
+        sharded = from_local(x, ring, {0: "ring"}, reduction="sum")
+        return to_local(function(sharded), reduction="sum")
+
+    return program
+
+
+def on_full(function: Callable[[Tensor], Tensor]) -> Callable[[list[Tensor]], Sequence[Tensor]]:
+    """Apply a function to the concatenated batches, and split the result in the same way."""
+    return lambda batches: torch.split(function(torch.cat(batches)), [len(x) for x in batches])
+
+
+def center_with_mapped_sums(x: Tensor) -> Tensor:
+    total, count = local_map(lambda rows: (rows.sum(), torch.tensor(rows.numel())), 0, "sum")(x)
+    centered: Tensor = x - total / count
+    return centered
+
+
+HINTS["local_map_returns_a_mean"] = Hint(
+    mistake=on_sharded(lambda x: x - local_map(torch.mean, 0, 0)(x)),
+    words='return its numerator and denominator, both with "sum", and divide them afterward',
+    fixed=on_sharded(center_with_mapped_sums),
+    single_process=on_full(lambda x: x - x.mean()),
+)
+
+
+def class_weights() -> Tensor:
+    """Return a weight with three rows, which local_map could split if it were told to."""
+    return torch.arange(3.0 * FEATURES).double().sin().view(3, FEATURES).requires_grad_()
+
+
+def log_partition(x: Tensor, weight: Tensor) -> Tensor:
+    return (x @ weight.T).logsumexp(1)
+
+
+HINTS["local_map_captures_a_weight"] = Hint(
+    mistake=on_sharded(local_map(lambda x: log_partition(x, class_weights()), 0, 0)),
+    words="give it a separate entry in in_dims: None",
+    fixed=on_sharded(lambda x: local_map(log_partition, (0, None), 0)(x, class_weights())),
+    single_process=on_full(lambda x: log_partition(x, class_weights())),
+)
+
+
+def scan_kernel(x: Tensor) -> Tensor:
+    """Stand in for a custom kernel that mixes the rows, but not the columns."""
+    x.data_ptr()
+    return x.cumsum(0)
+
+
+HINTS["kernel_reads_a_sharded_tensor"] = Hint(
+    mistake=on_sharded(scan_kernel),
+    words="use local_map along a dimension whose slices the kernel processes independently",
+    fixed=on_sharded(local_map(scan_kernel, 1, 1, check=True)),
+    single_process=on_full(scan_kernel),
+)
+
+
+def strided_window(x: Tensor, storage_offset: int | None = None) -> Tensor:
+    return x.as_strided((FEATURES,), (1,), storage_offset)
+
+
+HINTS["as_strided_reads_outside_a_view"] = Hint(
+    mistake=on_sharded(lambda x: x * strided_window(x[:, 1:])),
+    words="If you omitted storage_offset, pass storage_offset=view.storage_offset()",
+    fixed=on_sharded(lambda x: x * strided_window(x, int(x[:, 1:].storage_offset()))),
+    single_process=on_full(lambda x: x * x.flatten()[1 : 1 + FEATURES]),
+)
 
 
 # ---- calls ported from other libraries -----------------------------------------------------------

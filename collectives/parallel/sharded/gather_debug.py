@@ -99,8 +99,8 @@ def report_gather(local: Tensor, gathered: Layout) -> None:
     message = (
         f"{name} gathers {nbytes:,} bytes (a sharded tensor of shape {shape}) at {site}"
         f" {at_rank(gathered.exchange)}. The result is still exact, but every rank has to store"
-        f" the full tensor.{_explain_rejection()} Use operations that keep the tensor sharded. If"
-        " you meant to gather it, call collectives.parallel.full_tensor first."
+        f" the full tensor.{_explain_rejection()} If you meant to gather the tensor and the"
+        " operation doesn't modify it, call collectives.parallel.full_tensor first."
     )
     if _settings.mode == "error":
         raise ArgumentError(message)
@@ -114,7 +114,10 @@ def _explain_rejection() -> str:
     rejection = current_rejection.get()
     if rejection is None:
         return ""
-    return f" To stay sharded, {_name_of(rejection.operation)} needs {rejection.need}."
+    return (
+        f" To stay sharded, {_name_of(rejection.operation)} needs {rejection.need}. If you change"
+        " the call's options or sizes for that, it may compute a different result."
+    )
 
 
 def _name_of(operation: object) -> str:

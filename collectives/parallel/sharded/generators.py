@@ -81,8 +81,8 @@ def _reject_captured_random_ops(layout: Layout, device: torch.device) -> Callabl
                 operation,
                 "a CUDA graph is being captured, and replaying it would generate the same random"
                 " numbers for every shard",
-                "For attention, pass dropout_p=0. For local_map, apply dropout to the result"
-                " instead of inside the function.",
+                "Run this code without a CUDA graph. If dropout is the last step of a local_map"
+                " function, you can apply it to the result instead.",
             )
 
     return check

@@ -251,7 +251,8 @@ def _is_recorded(x: Tensor, layout: Layout) -> bool:
             layout.exchange,
             "ShardedTensor",
             "forward-mode AD and torch.func transforms are not supported",
-            "Use torch.autograd.grad instead, with create_graph=True for higher-order derivatives.",
+            "To replace torch.func.grad or vjp, use torch.autograd.grad, with create_graph=True if"
+            " you backpropagate through the result.",
         )
     return torch.is_grad_enabled() and x.requires_grad
 

@@ -39,7 +39,9 @@ OutDim = int | Literal["sum"]
 OutDims = OutDim | tuple[OutDim, ...]
 
 _PASS_AS_ARGUMENT = (
-    "Pass the tensor as an argument. For a module's parameters, use torch.func.functional_call."
+    "Pass the tensor as an argument, and give it a separate entry in in_dims: None if it doesn't"
+    " vary along the mapped dimension, such as a weight matrix. For a module's parameters, use"
+    " torch.func.functional_call."
 )
 
 
@@ -70,7 +72,8 @@ def local_map(
             them. Use ``None`` for an argument that every rank needs in full, such as a weight.
             Keyword arguments are always passed in full.
         out_dims: The dimension to concatenate the ranks' results along, either one per result or
-            one for all of them. Use "sum" to add the results up instead.
+            one for all of them. Use "sum" for a result that's a sum over the independent dimension.
+            For a mean, return its numerator and denominator, and divide them afterward.
         check: If true, each call also runs ``function`` on the full tensors and compares the
             results and gradients. Use this on small inputs, without dropout, to check that you
             declared the right dimensions.
@@ -187,7 +190,9 @@ class _MappedFunction:
             restore_generators()
         if _versions(inputs) != versions:
             problem = "the function modifies an argument in place"
-            raise _invalid_call_error(exchange, problem, "Return a new tensor instead.")
+            raise _invalid_call_error(
+                exchange, problem, "Return a new tensor, and use it instead of the argument."
+            )
 
         # If the largest input was sharded along a different dimension, we move the results back to
         # that layout.
@@ -275,7 +280,8 @@ def _check_sizes(sizes: Sequence[int], exchange: Exchange) -> None:
         raise _invalid_call_error(
             exchange,
             f"expected sizes along in_dims that all divide the largest one, got {sizes}",
-            "Use None in in_dims for any argument that every rank needs in full.",
+            "Use None in in_dims for an argument that doesn't vary along the mapped dimension, such"
+            " as a weight matrix.",
         )
 
 
@@ -423,12 +429,13 @@ def _negative_dim(x: Tensor, dim: object, name: str, exchange: Exchange) -> int:
     ndim = x.dim()
     if not isinstance(dim, int) or not -ndim <= dim < ndim:
         shape = tuple(x.shape)
-        problem = f"expected {name} to be a valid dimension for shape {shape}, got {dim!r}"
-        hint = (
-            'If the tensor doesn\'t have the mapped dimension, use None in in_dims or "sum" in'
-            " out_dims."
+        raise _invalid_call_error(
+            exchange,
+            f"expected {name} to be a valid dimension for shape {shape}, got {dim!r}",
+            "Use None in in_dims for an argument that doesn't vary along the mapped dimension. Use"
+            ' "sum" in out_dims only for a result that\'s a sum over that dimension. For a mean,'
+            ' return its numerator and denominator, both with "sum", and divide them afterward.',
         )
-        raise _invalid_call_error(exchange, problem, hint)
     if dim < 0:
         return dim
     return dim - ndim
@@ -444,7 +451,10 @@ def _check_outputs(outputs: Sequence[object], exchange: Exchange) -> None:
         types = [type(y).__name__ for y in outputs]
         problem = f"expected the function to return tensors, got {types}"
         raise _invalid_call_error(
-            exchange, problem, "Convert any numbers to tensors before returning them."
+            exchange,
+            problem,
+            "Every result is concatenated or summed across ranks. Return a count as a tensor, and"
+            " compute any other numbers outside the function.",
         )
 
 

@@ -271,7 +271,10 @@ def contents_of(x: Tensor, *, write: bool = False) -> Contents:
 def unsupported(
     x: Tensor,
     problem: str,
-    hint: str = "Call collectives.parallel.full_tensor on the tensor first.",
+    hint: str = (
+        "Replace the sharded tensor with a plain copy first: x ="
+        " collectives.parallel.full_tensor(x). Changes to the copy won't affect the original."
+    ),
 ) -> CollectivesError:
     """Return the error to raise if an operation can't give exact results for sharded ``x``."""
     exchange = contents_of(x).layout.exchange

@@ -133,8 +133,9 @@ def _reject_if_memory_matters(func: Operator, x: ShardedTensor) -> None:
     is_collective = "c10d" in func.namespace
     if is_collective or func is aten.is_set_to.default:
         hint = (
-            "Call collectives.parallel.full_tensor on the tensor first. If it's a buffer that DDP"
-            " is broadcasting, store it in a plain attribute instead."
+            "A sharded tensor already behaves like the full tensor, so you don't need a collective"
+            " to combine its shards. If it's a buffer that DDP is broadcasting, store it in a plain"
+            " attribute instead, which leaves it out of the state_dict."
         )
         raise unsupported(x, f"{func.overloadpacket} needs a plain tensor", hint)
 
@@ -207,8 +208,9 @@ if hasattr(Tensor, "const_data_ptr"):  # Not available in older PyTorch versions
 def _reject_memory_access(func: Function, x: Tensor, /, *args: object, **kwargs: object) -> None:
     name = _METHODS_THAT_EXPOSE_MEMORY[func]
     hint = (
-        "Call collectives.parallel.full_tensor to get the full tensor, or to_local to get this"
-        " rank's shard. To run your own Triton or CUDA kernel, use local_map. If the kernel comes"
+        "If you only need to read it, call collectives.parallel.full_tensor to get a plain copy."
+        " To run your own Triton or CUDA kernel, use local_map along a dimension whose slices the"
+        " kernel processes independently, and test it once with check=True. If the kernel comes"
         " from Liger, turn Liger off, e.g. pass use_liger_kernel=False to the Trainer's arguments."
         " If it comes from the Hugging Face Hub, pass use_kernels=False to from_pretrained."
     )

@@ -112,7 +112,8 @@ def _deferred_view(call: _ViewCall, kwargs: Mapping[str, object]) -> Contents:
                 call.x,
                 "as_strided on a view can only select evenly spaced elements of that view, but"
                 " these strides and offset select something else",
-                "Call as_strided on the view's base tensor instead.",
+                "Call as_strided on the view's base tensor instead. If you omitted storage_offset,"
+                " pass storage_offset=view.storage_offset().",
             )
         args = (in_copy.shape, in_copy.stride, in_copy.offset)
 
