@@ -51,7 +51,7 @@ def captured_generator(
             operation,
             f"torch {torch.__version__} cannot keep random numbers consistent across ranks in a"
             " CUDA graph",
-            "Upgrade to torch 2.14 or later, or move this call outside the capture.",
+            "Upgrade to torch 2.14 or later, or run this step without a CUDA graph.",
         )
     seed, offset, increment = generator.philox_state(0)
     return CapturedGenerator(seed, offset, int(increment))

@@ -67,8 +67,9 @@ def is_replicated(
         (checksums,) = gather_integers(exchange, call_key, [local_checksum], group)
     except ExchangeError as error:
         error.args = (
-            f"{error}\nAll ranks that split a sample must make this call. To run a converted model"
-            " on one rank, use collectives.parallel.remove_parallelism(copy.deepcopy(model)).",
+            f"{error}\nAll ranks that split a sample must make this call. To evaluate a converted"
+            " model's current weights on one rank, use"
+            " collectives.parallel.remove_parallelism(copy.deepcopy(model)).",
         )
         raise
     return all(other == local_checksum for other in checksums)
@@ -98,13 +99,17 @@ def check_same_sample(
         exchange,
         operation,
         "the ranks that should be splitting one sample got different samples",
-        f"{sampler} to every DataLoader. If the dataset is random, seed it identically on these"
-        " ranks. Depending on your setup:\n"
+        f"{sampler} to every DataLoader. The sampler shuffles unless you give it shuffle=False, and"
+        " replicate= must list every axis whose ranks share a sample. If the dataset is random,"
+        " seed it identically on these ranks. Depending on your setup:\n"
         "- With a transformers Trainer or a subclass, create the Exchange with"
         f" HFTrainerAdapter(trainer, replicate={replicate!r}) instead.\n"
         "- In a custom training loop with accelerate, use HFTrainerAdapter(accelerator,"
         f" replicate={replicate!r}, model=model), and convert the model before"
         " accelerator.prepare().\n"
+        "- In any other custom training loop, call sampler.set_epoch(epoch) to reshuffle.\n"
+        "- If you have a custom sampler (e.g. a weighted one), keep it, but shard and seed it by"
+        " data-parallel replica instead of by rank.\n"
         "- For random augmentations in DataLoader workers, pass"
         " generator=torch.Generator().manual_seed(sampler.rank) to the DataLoader. Also remove"
         " workers=True from Lightning's seed_everything(), since it seeds each rank's workers"
@@ -112,7 +117,8 @@ def check_same_sample(
         "- For random augmentations without workers, seed torch, NumPy and random identically on"
         " these ranks.\n"
         "- Sample any noise or timesteps from a torch.Generator that has the same seed on these"
-        " ranks. For a diffusers pipeline, pass it as generator=.",
+        " ranks. Create it once, not in every step. For a diffusers pipeline, pass it as"
+        " generator=.",
         kind=ExchangeMismatch,
     )
 
@@ -173,8 +179,8 @@ def different_weights(exchange: Exchange, operation: str) -> CollectivesError:
         exchange,
         operation,
         "the ranks that split a sample have different weights",
-        "Initialize the weights identically, and average the gradients across all ranks with DDP"
-        " or FSDP2.",
+        "They must all start from the same weights, and DDP or FSDP2 must average the gradients"
+        " across both these ranks and any data-parallel replicas.",
         kind=ExchangeMismatch,
     )
 
@@ -198,7 +204,8 @@ def check_fsdp_mesh(
                 exchange,
                 operation,
                 f"gradients are reduced over ranks {ranks}, but ranks {peers} split a sample",
-                "Call fully_shard with a mesh that includes all of these ranks.",
+                "Call fully_shard with a mesh that includes both the data-parallel axis and the"
+                " axes that split a sample, e.g. a mesh of all ranks.",
             )
 
 

@@ -238,7 +238,8 @@ class _CopiedStateHook(_Substitute):
     def __call__(self, *_args: Any, **_kwargs: Any) -> Any:
         raise ArgumentError(
             "cannot copy or pickle a shallow copy of a converted module, because it still runs the"
-            " original module. Create the copy with copy.deepcopy instead."
+            " original module. Create the copy with copy.deepcopy instead, which also copies the"
+            " weights."
         )
 
 

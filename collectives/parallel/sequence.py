@@ -106,7 +106,7 @@ class SequenceConversion(Conversion):
                 self.operation,
                 "a CUDA graph is being captured, but the model must read its batch on the host in"
                 " every call, to compare it across ranks and plan the attention",
-                "Call the model outside the capture.",
+                "Run this step without a CUDA graph.",
             )
         if not self.was_called:
             check_fsdp_mesh(self.model, exchange, self._groups().axes, self.operation)

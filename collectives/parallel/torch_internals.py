@@ -127,7 +127,7 @@ def restrict_data_assignment(cls: type[Tensor]) -> torch.library.Library:
         if isinstance(x, cls) != isinstance(y, cls):
             raise RuntimeError(
                 f"cannot assign a {type(y).__name__} to a {type(x).__name__}'s .data attribute."
-                " Use copy_() instead."
+                " To overwrite its values in place, call copy_() under torch.no_grad()."
             )
         return isinstance(x, cls) or original(keys, x, y)
 

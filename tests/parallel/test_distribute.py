@@ -19,7 +19,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 from adapters.lightning import LightningAdapter
 from adapters.raw_ddp import RawDDPAdapter
-from collectives import Adapter, Exchange, Mesh, Ring, distributed_sampler
+from collectives import Adapter, Exchange, Mesh, Ring, distributed_sampler, rank_local
 from collectives.errors import ArgumentError, ExchangeMismatch
 from collectives.parallel import (
     ShardedTensor,
@@ -388,6 +388,64 @@ def test_local_means_under_ddp_have_the_gradient_of_single_process(world_size: i
     ddp(FIELD.chunk(world_size, 2)[exchange.rank], exchange).backward()
     expected.head(expected.mixer(expected.encoder(FIELD))).square().mean().backward()
     assert relative_error(flat_gradients(model), flat_gradients(expected)) < 1e-10
+
+
+def test_following_the_hints_about_reduction_gives_the_single_process_gradient() -> None:
+    def gradient(x: Tensor, middle: Function) -> Tensor:
+        weights = torch.tensor([2.0, 3.0], requires_grad=True)
+        (middle(x * weights[0]) * weights[1]).square().mean().backward()
+        assert weights.grad is not None
+        return weights.grad
+
+    def program(adapter: Adapter) -> Tensor:
+        exchange = Exchange(Ring, adapter)
+        x = shard(torch.arange(4.0), exchange, {0: "ring"})  # The shards are uneven.
+
+        def round_trip(y: Tensor, reduction: Any) -> Tensor:
+            local = to_local(y, reduction="sum")
+            return from_local(local, exchange, {0: "ring"}, reduction=reduction)
+
+        with pytest.raises(ArgumentError, match="from the sharded tensor without calling to_local"):
+            gradient(x, to_local)
+        with pytest.raises(ArgumentError, match="came from to_local, pass the same reduction"):
+            gradient(x, lambda y: round_trip(y, None))
+        return torch.stack([gradient(x, lambda y: y), gradient(x, lambda y: round_trip(y, "sum"))])
+
+    expected = gradient(torch.arange(4.0), lambda y: y)
+    for averaged in torch.stack(simulate(3, program)).mean(0):
+        torch.testing.assert_close(averaged, expected)
+
+
+class LearnedField(nn.Module):
+    """Stores one rank's shard of a trainable field."""
+
+    def __init__(self, local: Tensor) -> None:
+        super().__init__()
+        self.field = nn.Parameter(local.clone())
+        self.scale = nn.Parameter(torch.ones(()))
+
+    def forward(self, exchange: Exchange, reduction: Any = None) -> Tensor:
+        field = from_local(self.field, exchange, {0: "ring"}, reduction=reduction)
+        return (self.scale * field).square().mean()
+
+
+@pytest.mark.ranks(3)
+def test_following_the_hints_for_a_trainable_shard_under_ddp(rank: int) -> None:
+    exchange = Exchange(Ring, RawDDPAdapter())
+    full = torch.arange(6.0)
+    local = full.chunk(3)[rank]
+    with pytest.raises(ArgumentError, match=r"If you train the shard.*mark it with rank_local"):
+        DistributedDataParallel(LearnedField(local))(exchange)
+
+    model = LearnedField(local)
+    rank_local(model, exchange, "field", samples="same")
+    ddp = DistributedDataParallel(model)
+    with pytest.raises(ArgumentError, match=r"Pass reduction='mean' if .* rank_local"):
+        ddp(exchange)
+    loss = ddp(exchange, "mean")
+    loss.backward()
+    torch.testing.assert_close(loss, full.square().mean())
+    torch.testing.assert_close(model.field.grad, 2 * local / len(full))
 
 
 @pytest.mark.parametrize("reduction", ["mean", "sum"])

@@ -202,10 +202,8 @@ class _MissingLogits(Tensor):
             "context_parallel",
             f"{function_name} needs the logits, but with fused_loss=True, they aren't computed in"
             " a training call with labels",
-            "To get the logits, do one of the following:\n"
-            "- Pass fused_loss=False.\n"
-            "- Call the model without labels.\n"
-            "- Call the model in eval mode under torch.no_grad().",
+            "Pass fused_loss=False. If you're only evaluating the model, you can instead call it in"
+            " eval mode under torch.no_grad().",
         )
 
 

@@ -157,7 +157,9 @@ class MaskRecipe:
                     "context_parallel",
                     f"the model reads its attention mask, but {self.implementation} doesn't build"
                     " a dense one",
-                    'Load the model with attn_implementation="sdpa" or "eager".',
+                    'Load the model with attn_implementation="eager". Unlike flash attention, it'
+                    " only separates packed documents if you pass position_ids, use_cache=False"
+                    " and no attention_mask.",
                 )
             self._dense = mask
         return self._dense

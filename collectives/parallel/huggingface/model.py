@@ -156,9 +156,9 @@ class _ShardedForward(Override, Attachment):
                 self.conversion.exchange,
                 "context_parallel",
                 "the cache you passed came from a sharded call, which does not fill the cache",
-                "Pass use_cache=True and no labels to the first call, or use generate(). If you"
-                " have a custom forward that continues from a cache, convert the model with"
-                " embedding=model.get_input_embeddings().",
+                "Convert the model with embedding=model.get_input_embeddings(), which keeps the"
+                " cache. If you're only generating text, you can instead use generate(), or pass"
+                " use_cache=True and no labels to the first call.",
             )
 
     @disable_compile
@@ -166,8 +166,9 @@ class _ShardedForward(Override, Attachment):
         if self.conversion.model.training and torch.is_grad_enabled():
             warnings.warn(
                 "context_parallel: a call that uses a cache is not sharded, so every rank will"
-                " compute the full sequence. Don't pass use_cache=True or use prefix tuning during"
-                " training.",
+                " compute the full sequence. The results are still correct, but you won't save any"
+                " memory. This happens if you pass a cache, use prefix tuning, or pass"
+                " use_cache=True without labels.",
                 GatherWarning,
                 stacklevel=2,
             )

@@ -55,7 +55,10 @@ PreparedLoader: TypeAlias = Any
 PreparedScheduler: TypeAlias = Any
 
 _OPERATION = "HFTrainerAdapter"
-_WITHOUT_REPLICATE = "omit replicate= and train without splitting the model"
+_WITHOUT_REPLICATE = (
+    "omit replicate= and train without splitting the model. Each rank then loads a different batch,"
+    " which increases the total batch size"
+)
 
 
 def replicate_trainer(trainer: Trainer, axes: Sequence[Axis]) -> None:
@@ -105,7 +108,10 @@ def _check_accelerator(accelerator: Accelerator) -> None:
         hint = "Reuse the first adapter you created for it."
     elif not is_ddp and backend not in ("NO", "FSDP"):
         problem = f"expected DDP or FSDP, got {backend}"
-        hint = "Switch to DDP or FSDP."
+        hint = (
+            "Switch to DDP or FSDP, and carry over any optimizer, scheduler, clipping and batch"
+            " size settings from the old backend's config."
+        )
     elif accelerator.parallelism_config is not None:
         problem = "the Accelerator has a parallelism_config, which replicate= doesn't support"
         hint = "Remove it, and use a Mesh to define the data-parallel axis instead."
@@ -124,14 +130,15 @@ def _check_trainer(trainer: Trainer) -> None:
         hint = "Launch the script with torchrun."
     elif getattr(args, "train_sampling_strategy", None) == "batch_rebalance":
         problem = "train_sampling_strategy='batch_rebalance' gives each rank different samples"
-        hint = "Use 'group_by_length' instead."
+        hint = "Use 'random' instead, which also fills each optimizer step with random samples."
     elif hasattr(trainer, "generation_config"):
         problem = f"{type(trainer).__name__} generates different completions on each rank"
-        hint = "Use a trainer that reads its completions from a dataset, such as DPOTrainer."
+        hint = "Trainers that generate their own samples aren't supported."
     elif _has_loss_that_gathers(trainer):
         problem = "a loss with gather_across_devices=True would gather each sample multiple times"
         hint = (
-            "Pass gather_across_devices=False. If you need more negatives, increase the batch size."
+            "Pass gather_across_devices=False. If there are multiple data-parallel replicas, each"
+            " one will then only see the negatives in its own batch, which changes the loss."
         )
     else:
         return
@@ -280,7 +287,10 @@ class _ReplicaFinder:
         replicated = names_of(self.axes)
         if split == replicated:
             return
-        hint = f"Pass replicate={split}." if split else "Omit replicate=."
+        hint = (
+            f"Pass replicate={split}, or fix the axes that you converted the model with. Ranks"
+            " along the other axes get different batches, so this affects the total batch size."
+        )
         problem = f"batches are replicated along {replicated}, but the model is split along {split}"
         raise rank_error(self.where, _OPERATION, problem, hint)
 

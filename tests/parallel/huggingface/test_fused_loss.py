@@ -444,7 +444,7 @@ def test_using_the_logits_of_the_output_raises() -> None:
         for copy in (logits, half, deepcopy(logits), pickle.loads(pickle.dumps(logits))):
             for use in uses:
                 with pytest.raises(
-                    ArgumentError, match=r"the logits.*rank.*\n- Pass fused_loss=False"
+                    ArgumentError, match=r"the logits.*rank.*\. Pass fused_loss=False"
                 ):
                     use(copy)
 

@@ -172,6 +172,21 @@ def test_outputs_match_the_unconverted_model_at_every_position(kind: str) -> Non
     simulate(3, program)
 
 
+def test_following_the_hint_to_train_through_a_cache() -> None:
+    def in_two_chunks(model: Any, batch: Batch) -> tuple[Tensor, Tensor]:
+        first, second = batch["input_ids"].split(30, dim=1)
+        output = model(first, labels=first)
+        name = "cache" if "cache" in output else "past_key_values"
+        loss = output.loss + model(second, labels=second, **{name: output[name]}).loss
+        gradients = torch.autograd.grad(loss, list(model.parameters()))
+        return loss.detach(), torch.cat([gradient.flatten() for gradient in gradients])
+
+    model = small_model(use_cache=True)
+    with pytest.raises(ArgumentError, match=r"Convert the model with embedding=model\.get_input"):
+        sharding_error(model, BATCHES[:1], 3, in_two_chunks)
+    assert sharding_error(model, BATCHES[:1], 3, in_two_chunks, embedding=True) < 1e-5
+
+
 def test_a_cache_is_complete_or_cannot_be_used() -> None:
     original, tokens = small_model(use_cache=True).eval(), BATCHES[0]["input_ids"]
     expected = original(tokens).logits[:, 30:]
@@ -180,7 +195,7 @@ def test_a_cache_is_complete_or_cannot_be_used() -> None:
     def program(adapter: Adapter) -> None:
         exchange = Exchange(Ring, adapter)
         model = context_parallel(deepcopy(original), exchange)
-        with pytest.raises(ArgumentError, match="Pass use_cache=True"):
+        with pytest.raises(ArgumentError, match="pass use_cache=True and no labels"):
             model(tokens[:, 30:], **{name: model(tokens[:, :30])[name]})
         cache = model(tokens[:, :30], use_cache=True)[name]
         torch.testing.assert_close(model(tokens[:, 30:], **{name: cache}).logits, expected)

@@ -201,11 +201,11 @@ def test_fsdp2_must_reduce_over_the_context_axis() -> None:
         return model
 
     check_trained(train_sharded(init_device_mesh("cpu", (4,))))
-    check_trained(train_sharded(grid))
-    with pytest.raises(ArgumentError, match="mesh that includes all of these ranks"):
+    with pytest.raises(ArgumentError, match="mesh that includes both the data-parallel axis and"):
         train_sharded(grid["data"])
-    with pytest.raises(ExchangeMismatch, match="different weights"):
+    with pytest.raises(ExchangeMismatch, match=r"different weights.*and any data-parallel replica"):
         train_sharded(grid["data"], layers=False)
+    check_trained(train_sharded(grid))  # This is the mesh that both hints ask for.
 
 
 @pytest.mark.slow
