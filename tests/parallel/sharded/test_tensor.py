@@ -248,8 +248,8 @@ REJECTED: dict[str, tuple[Function, str]] = {
     "write to an array": (lambda y: y.numpy()[0].fill(0), "read-only"),
     "write through asarray": (lambda y: np.asarray(y).fill(0), "read-only"),
     "write to a saved tensor": (write_to_saved_tensor, "modified by an inplace operation"),
-    "data of a plain tensor": (lambda y: setattr(FIELD.clone(), "data", y), "Use copy_"),
-    "data of a sharded tensor": (lambda y: setattr(y, "data", FIELD), "Use copy_"),
+    "data of a plain tensor": (lambda y: setattr(FIELD.clone(), "data", y), "copy_.*no_grad"),
+    "data of a sharded tensor": (lambda y: setattr(y, "data", FIELD), "copy_.*no_grad"),
     "set_": (lambda y: FIELD.clone().set_(y), "cannot share memory"),
     "storage": (
         lambda y: FIELD.clone().set_(y.untyped_storage()),
