@@ -232,8 +232,8 @@ def _check_inputs(args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
     if len(sizes) > 1:
         raise cache_error(
             f"all tensors must have the same batch size (dim 0), got sizes {sorted(sizes)}",
-            "Put the batch dimension first in every tensor, and use a separate call for each"
-            " batch.",
+            "Use a separate call for each batch. If a tensor's batch dimension isn't first,"
+            " transpose it for the call and transpose it back inside the encoder.",
         )
 
 

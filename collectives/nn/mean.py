@@ -100,14 +100,21 @@ def _zero_masked_rows(x: Tensor, mask: Tensor) -> Tensor:
 def _check_rows(exchange: Exchange, x: object) -> None:
     if not isinstance(x, Tensor) or x.dim() == 0:
         problem = f"x must be a tensor with a batch dimension, got {describe_argument(x)}"
-        hint = "Pass one value per sample, e.g. a loss computed with reduction='none'."
+        hint = (
+            "Pass one value per sample, e.g. a loss computed with reduction='none'. If the loss"
+            " ignores some labels, also pass mask=labels != ignore_index. If it has class weights,"
+            " divide the result by the global_mean of the samples' weights, using the same mask."
+        )
         raise rank_error(exchange, _NAME, problem, hint)
 
 
 def _check_mask(exchange: Exchange, mask: object, x: Tensor) -> None:
     if not isinstance(mask, Tensor) or mask.dtype != torch.bool or mask.device != x.device:
         problem = f"mask must be a boolean tensor on {x.device}, got {describe_argument(mask)}"
-        hint = "To convert a 0/1 mask, use torch.as_tensor(mask, device=x.device).bool()."
+        hint = (
+            "If the mask is 1 for the rows to include and 0 for the rest, use"
+            " torch.as_tensor(mask, device=x.device).bool()."
+        )
         raise rank_error(exchange, _NAME, problem, hint)
     if mask.dim() == 0 or mask.shape != x.shape[: mask.dim()]:
         problem = f"mask has shape {tuple(mask.shape)}, but x has shape {tuple(x.shape)}"

@@ -63,8 +63,8 @@ def local_shard(parameter: Tensor) -> Tensor:
     placements = sharded.placements
     if any(x.is_partial() for x in placements):
         raise ArgumentError(
-            f"local_shard: expected Shard or Replicate placements, got {placements}. Call"
-            " redistribute() first."
+            f"local_shard: expected Shard or Replicate placements, got {placements}. It's only"
+            " meant for parameters, since it divides the gradient by the number of ranks."
         )
     # Each replica computes a partial gradient, and the backward of redistribute() sums them.
     grad_placements = [Partial() if x.is_replicate() else x for x in placements]
