@@ -40,9 +40,9 @@ if TYPE_CHECKING:
 
 NAME = "gather_samples"
 _SAME_SPEC_HINT = (
-    "Return the same containers, keys and dtypes every time. If a field's shape varies, pass"
-    " padding_value= for that field, or return a list with one dict per sample, e.g."
-    " [{'mask': mask} for mask in masks]."
+    "Return the same containers, keys and dtypes every time. If a field's shape varies, return a"
+    " list with one dict per sample, e.g. [{'mask': mask} for mask in masks]. Or pass"
+    " padding_value= for that field, and exclude the padding from your metrics."
 )
 _SAMPLES_OR_FIELDS_HINT = (
     "If they're samples, return a list of dicts, e.g. [{'mask': mask} for mask in masks] or"
@@ -300,7 +300,7 @@ def _checked_tensors(leaf: Any, name: str, exchange: Exchange) -> list[Tensor]:
             "- Inside a list, use only plain dicts, lists and tuples. Convert a dataclass with"
             " vars(), and an array of strings with tolist().\n"
             "- For other objects, use torch.distributed.all_gather_object, but note that it"
-            " doesn't remove the sampler's padding.",
+            " doesn't sort the samples or remove the sampler's padding.",
         ) from None
     tensors = flatten(leaf, exchange, NAME).tensors
     if any(is_instance(x, "ShardedTensor") for x in tensors):
@@ -320,9 +320,10 @@ def _check_has_rows(leaf: Any, name: str) -> None:
     if has_no_dims or np.isscalar(leaf) or isinstance(leaf, Path):
         raise SampleError(
             f"{name} is a single value for the entire batch",
-            "Return a tensor or list with one value per sample (e.g. use reduction='none'), or"
-            " leave this value out. If each output is a dict for a single sample, pass [outputs]"
-            " together with ids=.",
+            "Return a tensor or list with one value per sample, or leave this value out. For a"
+            " loss, use reduction='none', and account for any ignored labels or class weights when"
+            " you average it. If each output is a dict for a single sample, pass [outputs] together"
+            " with ids=.",
         )
     if _may_contain_fields(leaf):
         kind = type(leaf).__name__

@@ -18,7 +18,10 @@ from torch import Tensor
 
 from .columns import SampleError
 
-ID_PER_ROW_HINT = "Pass one integer or string per sample, e.g. ids=[x['id'] for x in outputs]."
+ID_PER_ROW_HINT = (
+    "Pass one integer or string per sample that identifies it in the full dataset, e.g."
+    " ids=[x['id'] for x in outputs]."
+)
 
 Vector = NDArray[Any]
 

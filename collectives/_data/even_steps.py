@@ -125,7 +125,7 @@ def even_steps(
     if is_instance(loader, "CombinedLoader"):
         raise ArgumentError(
             "even_steps: Lightning cannot shard a wrapped CombinedLoader. Wrap each DataLoader"
-            " instead, e.g. CombinedLoader([even_steps(loader, exchange) for loader in loaders])."
+            " inside it instead, and keep the CombinedLoader's other arguments as they are."
         )
     wrap = _wrap_dataloader if isinstance(loader, DataLoader) else _EvenSteps
     return wrap(loader, exchange, mode)
@@ -279,7 +279,8 @@ class _EvenSteps:
                 f"even_steps: {type(loader).__name__} is stateful but has no len(), so it"
                 " may be endless and we don't read it to the end on ranks with extra batches. If"
                 " it only starts a new epoch once it's exhausted, those ranks will stay in the old"
-                ' epoch. Give it a __len__, or pass mode="max_size".',
+                " epoch. If it's finite, give it a __len__. In a custom loop that can handle None"
+                ' batches, you can pass mode="max_size" instead.',
                 stacklevel=1,
             )
 

@@ -299,9 +299,9 @@ def _read_with_ids(outputs: Sequence[Any], ids: object, columns: Columns) -> Vec
     if len(local_ids) != count:
         raise SampleError(
             f"got {len(local_ids)} ids for {count} samples",
-            f"{ID_PER_ROW_HINT} If an id has multiple components, join them into one string. Each"
-            " output is treated as a batch, so if you have one dict per sample, wrap your list in"
-            " another list and pass it as [outputs].",
+            f"{ID_PER_ROW_HINT} If an id has multiple components, join them with a separator, e.g."
+            " f'{video}/{clip}'. Each output is treated as a batch, so if you have one dict per"
+            " sample, wrap your list in another list and pass it as [outputs].",
         )
     return local_ids
 
@@ -363,7 +363,9 @@ def _check_manifests(manifests: list[_SampleManifest]) -> None:
             raise SampleError(
                 f"the datasets differ: rank 0 has {first.dataset}, but rank {rank} has"
                 f" {other.dataset}",
-                f"On all ranks, {PASS_IDS_HINT}.",
+                "Build the same dataset on all ranks, e.g. by giving random_split the same seed."
+                " If each rank is meant to have its own data and reads all of it, without a"
+                f" DistributedSampler, {PASS_IDS_HINT}.",
             )
         if other.sampler != first.sampler:
             raise SampleError(
@@ -383,11 +385,11 @@ def _check_manifests(manifests: list[_SampleManifest]) -> None:
         return
     problem = f"expected each rank of {first.sampler} to appear exactly once, got {shards!s:.80}"
     hint = "Pass an Exchange over the ranks that the dataset is split across"
-    if len(manifests) < num_replicas:  # Don't suggest ids=, which would hide the missing samples.
+    if len(set(shards)) < num_replicas:  # Don't suggest ids=, which would hide missing samples.
         raise SampleError(
             f"{problem}, so samples are missing",
-            f"{hint}, and make sure all {num_replicas} of them are launched. Under SLURM,"
-            " --ntasks-per-node must equal devices=.",
+            f"{hint}, and make sure all {num_replicas} of them are launched and that their"
+            " samplers have different ranks. Under SLURM, --ntasks-per-node must equal devices=.",
         )
     raise SampleError(problem, f"{hint}, or {PASS_IDS_HINT}.")
 
@@ -422,7 +424,9 @@ def _gather_ids(local_ids: Vector, manifests: list[_SampleManifest], exchange: E
     examples = {type(key): key for key in ids}
     if len(examples) > 1:
         problem = f"the ids mix integers and strings, such as {examples[int]} and {examples[str]!r}"
-        raise SampleError(problem, "Convert all of them with str().")
+        raise SampleError(
+            problem, "Use the same type for all of them. Note that strings sort '10' before '2'."
+        )
     return np.array(ids, dtype=object)
 
 
@@ -491,9 +495,10 @@ def _report_differences(
         NAME,
         f"rows with the same id differ (e.g. {example}), so keeping only the first row for each id"
         f" loses {count} of them",
-        "Pass ids= that are unique across all ranks, such as f'{video}/{clip}' or"
-        " f'{shard}/{key}', and clear the outputs before each pass. If samples really do repeat"
-        ' and only differ because of randomness or rounding, pass keep="first".',
+        "Pass ids= that identify each sample in the full dataset, such as f'{video}/{clip}', and"
+        " clear the outputs before each pass. An id based on the rank would count the sampler's"
+        " padding as extra samples. If samples really do repeat and only differ because of"
+        ' randomness or rounding, pass keep="first".',
     )
     if is_error:
         raise error

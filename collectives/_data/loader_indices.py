@@ -28,7 +28,8 @@ from .columns import SampleError
 from .even_steps import loader_length
 
 PASS_IDS_HINT = (
-    "pass ids= instead of loader=, with an integer or string that identifies each sample"
+    "pass ids= instead of loader=, with an integer or string that identifies each sample in the"
+    " full dataset (the result is sorted by id)"
 )
 
 # Lightning's DistributedSampler subclasses. Their "dataset" wraps the sampler that they split
@@ -154,7 +155,7 @@ def _check_count(outputs: Sequence[Any], count: int) -> None:
         raise SampleError(
             f"got {len(outputs)} outputs for {count} batches",
             "Check the following:\n"
-            "- Append one output per batch, or None to skip a batch.\n"
+            "- Append one output per batch, or None in place of a batch that you skip.\n"
             "- Clear the list before each pass, including after the sanity check.\n"
             "- With a Trainer, pass its loader, e.g. trainer.val_dataloaders.\n"
             "- For a partial pass, a pass that you run yourself or a CombinedLoader,"

@@ -87,17 +87,18 @@ def distributed_sampler(
             f" {exchange.size}, so it's unclear whether the other ranks need the same samples or"
             " different ones",
             "Pass an Exchange over all ranks, e.g. Exchange.from_device_mesh(mesh) with the full"
-            " mesh, and set replicate= to the axes whose ranks share a sample. Alternatively, use"
-            " PyTorch's DistributedSampler(dataset, num_replicas, rank) with the data-parallel"
-            " size and rank.",
+            " mesh, and set replicate= to the axes whose ranks share a sample, or to () if none do."
+            " Alternatively, use PyTorch's DistributedSampler with the same options, and set"
+            " num_replicas and rank to the data-parallel size and rank.",
         )
     if not hasattr(dataset, "__len__"):
         raise rank_error(
             exchange,
             "distributed_sampler",
             f"expected a map-style dataset, got {type(dataset).__name__}",
-            "Shard an iterable dataset yourself, using the data-parallel coordinate from"
-            " exchange.topology.coords(exchange.rank).",
+            "Shard an iterable dataset yourself. Ranks need different samples unless their"
+            " coordinates, exchange.topology.coords(exchange.rank), only differ along the"
+            " replicate= axes.",
         )
     replicas = find_replicas(exchange, replicate, "distributed_sampler")
     exchange._endpoint.record_early_read(find_call_site())

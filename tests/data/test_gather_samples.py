@@ -503,6 +503,9 @@ def test_samplers_that_do_not_divide_the_dataset() -> None:
         loader = DataLoader(samples(8), sampler=DistributedSampler(samples(8), 4, exchange.rank))
         missing = r"num_replicas=4.* once, got \[0, 1\], so samples are missing(?!.*ids=)"
         assert_rejected(missing, list(loader), loader, exchange)
+        loader = DataLoader(samples(8), sampler=DistributedSampler(samples(8), 2, 0))
+        missing = r"num_replicas=2.* once, got \[0, 0\], so samples are missing(?!.*ids=)"
+        assert_rejected(missing, list(loader), loader, exchange)
         loader = DataLoader(samples(8), sampler=DistributedSampler(samples(8), 1, 0))
         assert_rejected(
             r"num_replicas=1.* once, got \[0, 0\].*ids=", list(loader), loader, exchange
