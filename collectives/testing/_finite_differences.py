@@ -159,7 +159,9 @@ class FiniteDifferences:
         if any(gather(abs(self._loss - loss) > 1e-12 * abs(loss))):
             problem = "the loss changes when the step is repeated"
             raise finite_differences_error(
-                problem, "Keep any state in buffers, which gradcheck restores before each pass."
+                problem,
+                "Keep any state in plain attributes that the model creates in __init__. gradcheck"
+                " restores the tensors and numbers in them before each pass.",
             )
         norms = _merge({name: x.norm().item() for name, x in gradients.items()})
         largest = max(norms.values()) or 1.0
