@@ -10,12 +10,16 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from typing import Any
 
 import pytest
 import torch
-from torch import Tensor
+from torch import Tensor, nn
+from torch.nn.functional import cross_entropy
+from torch.utils.data import DataLoader, DistributedSampler, random_split
 
-from collectives import Adapter, Exchange, Ring
+from collectives import Adapter, Exchange, Ring, gather_samples
+from collectives.nn import ClipLoss, global_mean, gradient_cache
 from collectives.testing import simulate
 
 UNEVEN = (3, 1, 2)
@@ -71,7 +75,124 @@ HINTS["directions_are_positional"] = Hint(
 # ---- losses and data -----------------------------------------------------------------------------
 
 
-# (nn rows)
+LABELS = torch.tensor([2, -100, 0, -100, 1, 3])
+CLASS_WEIGHTS = torch.tensor([1.0, 2.0, 4.0, 8.0], dtype=torch.float64)
+
+
+def local_labels(ring: Exchange) -> Tensor:
+    return LABELS.split(list(UNEVEN))[ring.rank]
+
+
+def masked_cross_entropy(ring: Exchange, x: Tensor) -> Tensor:
+    labels = local_labels(ring)
+    return global_mean(cross_entropy(x, labels, reduction="none"), ring, mask=labels != -100)
+
+
+HINTS["mean_of_a_loss_that_ignores_labels"] = Hint(
+    mistake=lambda ring, x: global_mean(cross_entropy(x, local_labels(ring)), ring),
+    words="reduction='none'. If the loss ignores some labels, also pass mask=labels != ignore",
+    fixed=masked_cross_entropy,
+    single_process=lambda batches: [cross_entropy(torch.cat(batches), LABELS)] * 3,
+)
+
+
+def weighted_cross_entropy(ring: Exchange, x: Tensor) -> Tensor:
+    labels = local_labels(ring)
+    mask = labels != -100
+    losses = cross_entropy(x, labels, CLASS_WEIGHTS, reduction="none")
+    sample_weights = CLASS_WEIGHTS[labels.clamp(min=0)]
+    return global_mean(losses, ring, mask=mask) / global_mean(sample_weights, ring, mask=mask)
+
+
+HINTS["mean_of_a_loss_with_class_weights"] = Hint(
+    mistake=lambda ring, x: global_mean(cross_entropy(x, local_labels(ring), CLASS_WEIGHTS), ring),
+    words="divide the result by the global_mean of the samples' weights, using the same mask",
+    fixed=weighted_cross_entropy,
+    single_process=lambda batches: [cross_entropy(torch.cat(batches), LABELS, CLASS_WEIGHTS)] * 3,
+)
+
+
+def new_batch_norm() -> nn.Module:
+    return nn.BatchNorm1d(FEATURES, dtype=torch.float64)
+
+
+def encoder_with_batch_norm() -> nn.Module:
+    return nn.Sequential(nn.Tanh(), new_batch_norm())
+
+
+HINTS["gradient_cache_with_a_new_batch_norm"] = Hint(
+    mistake=lambda _, x: gradient_cache(encoder_with_batch_norm(), x, chunk_size=2),
+    words="If it's the encoder's last layer, apply it to the output of gradient_cache",
+    fixed=lambda _, x: new_batch_norm()(gradient_cache(nn.Tanh(), x, chunk_size=2)),
+    single_process=lambda batches: [encoder_with_batch_norm()(x) for x in batches],
+    batch_sizes=(5, 3, 4),
+)
+
+
+def running_sum_over_time(x: Tensor) -> Tensor:
+    """An encoder that expects the shape ``(time, batch)``."""
+    return x.cumsum(0).T
+
+
+HINTS["gradient_cache_with_a_time_first_input"] = Hint(
+    mistake=lambda _, x: gradient_cache(
+        lambda steps, scale: running_sum_over_time(steps) * scale, x.T, x[:, :1], chunk_size=2
+    ),
+    words="transpose it for the call and transpose it back inside the encoder",
+    fixed=lambda _, x: gradient_cache(
+        lambda steps, scale: running_sum_over_time(steps.T) * scale, x, x[:, :1], chunk_size=2
+    ),
+    single_process=lambda batches: [running_sum_over_time(x.T) * x[:, :1] for x in batches],
+)
+
+
+def mean_clip_loss(ring: Exchange, x: Tensor, labels: Tensor | None = None) -> Tensor:
+    loss: Tensor = ClipLoss(ring, symmetric=False)(x, x.cos(), 2.0, labels=labels)
+    return ring.all_reduce(loss) / ring.size
+
+
+def single_process_clip_loss(batches: list[Tensor], labels: Tensor) -> list[Tensor]:
+    x = torch.cat(batches)
+    positives = (labels[:, None] == labels).double()
+    return [cross_entropy(2.0 * x @ x.cos().T, positives / positives.sum(1, keepdim=True))] * 3
+
+
+HINTS["contrastive_loss_of_gathered_texts"] = Hint(
+    mistake=lambda ring, x: ClipLoss(ring, symmetric=False)(x, ring.all_gather(x.cos()), 2.0),
+    words="Pass only this rank's pairs, since the loss gathers them for you",
+    fixed=mean_clip_loss,
+    single_process=lambda batches: single_process_clip_loss(batches, torch.arange(6)),
+)
+
+PAIR_LABELS = torch.tensor([0, 1, 0, 100, 200, 201])  # Only rank 0's pairs have real labels.
+
+HINTS["contrastive_loss_with_labels_on_one_rank"] = Hint(
+    mistake=lambda ring, x: mean_clip_loss(ring, x, PAIR_LABELS[:3] if ring.rank == 0 else None),
+    words="Give each unlabeled pair a label that no other pair has on any rank",
+    fixed=lambda ring, x: mean_clip_loss(ring, x, PAIR_LABELS.split(list(UNEVEN))[ring.rank]),
+    single_process=lambda batches: single_process_clip_loss(batches, PAIR_LABELS),
+)
+
+
+def validation_set(seed: int) -> Any:
+    dataset: Any = torch.arange(20)
+    return random_split(dataset, [13, 7], torch.Generator().manual_seed(seed))[1]
+
+
+def gather_validation_set(ring: Exchange, seed: int) -> Tensor:
+    dataset = validation_set(seed)
+    sampler = DistributedSampler[Tensor](dataset, ring.size, ring.rank, shuffle=False)
+    loader = DataLoader(dataset, batch_size=2, sampler=sampler)
+    samples: Tensor = gather_samples(list(loader), ring, loader=loader)
+    return samples
+
+
+HINTS["validation_split_differs_across_ranks"] = Hint(
+    mistake=lambda ring, _: gather_validation_set(ring, seed=ring.rank),
+    words="Build the same dataset on all ranks, e.g. by giving random_split the same seed",
+    fixed=lambda ring, _: gather_validation_set(ring, seed=0),
+    single_process=lambda _: [validation_set(seed=0)[:]] * 3,
+)
 
 
 # ---- training ------------------------------------------------------------------------------------
