@@ -80,7 +80,7 @@ CLASS_WEIGHTS = torch.tensor([1.0, 2.0, 4.0, 8.0], dtype=torch.float64)
 
 
 def local_labels(ring: Exchange) -> Tensor:
-    return LABELS.split(list(UNEVEN))[ring.rank]
+    return torch.split(LABELS, list(UNEVEN))[ring.rank]
 
 
 def masked_cross_entropy(ring: Exchange, x: Tensor) -> Tensor:
