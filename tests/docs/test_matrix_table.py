@@ -1,4 +1,4 @@
-"""Checks the runtime table in docs/limits.md against the tests in tests/matrix.
+"""Checks the table in docs/reference/tested_combinations.md against the tests in tests/matrix.
 
 Each test declares the cells that it covers with ``@pytest.mark.cell(feature, runtime)``.
 """
@@ -24,7 +24,7 @@ CELL = re.compile(rf"yes{SYMBOL}?|{UNSUPPORTED.pattern}|{NOT_AVAILABLE}")
 
 def rows() -> list[list[str]]:
     """Return the cells of each row of the table."""
-    text = (Path(__file__).parents[2] / "docs/limits.md").read_text("utf-8")
+    text = (Path(__file__).parents[2] / "docs/reference/tested_combinations.md").read_text("utf-8")
     table = text[text.index("| feature |") :].partition("\n\n")[0]
     lines = table.splitlines()
     return [[cell.strip() for cell in line.strip("|").split("|")] for line in lines[2:]]

@@ -1,4 +1,4 @@
-"""Pytest marks that link tests to cells in the framework support table in docs/limits.md."""
+"""Pytest marks that link tests to cells in the table in docs/reference/tested_combinations.md."""
 
 from __future__ import annotations
 
