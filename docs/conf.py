@@ -57,13 +57,18 @@ def reveal_directives(_app: Sphinx, _page: str, source: list[str]) -> None:
     source[0] = re.sub(r"(?ms)^<!-- sphinx-only$(.*?)^-->$", r"\1", source[0])
 
 
-def redirect_readmes(_app: Sphinx, doctree: nodes.document) -> None:
-    """Redirect each ``README.md`` link to the docs page that includes that README."""
+def redirect_readmes(app: Sphinx, doctree: nodes.document) -> None:
+    """Redirect each ``README.md`` link to the docs page that includes that README.
+
+    The README is part of the front page, so its own link to that page jumps to the guides instead.
+    """
     for link in doctree.findall(addnodes.pending_xref):
         if link["reftarget"].endswith("benchmarks/README"):
             link["reftarget"] = "benchmarks"
         elif link["reftarget"].endswith("/README"):
-            link["reftarget"] = "overview"
+            link["reftarget"] = "index"
+        elif link["reftarget"] == app.env.docname == "index":
+            link["reftargetid"] = "all-guides"
 
 
 def check_links(app: Sphinx, error: Exception | None) -> None:
