@@ -32,5 +32,5 @@ def test_functions_of_the_tour_exist() -> None:
 
 
 def test_other_files_of_the_tour_exist() -> None:
-    names = [file for files, _ in table(OTHERS) for file in files]
+    names = [f"{package}/{file}" for (package,), files in table(OTHERS) for file in files]
     assert [name for name in names if not (PACKAGE / name).exists()] == []

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
+from itertools import accumulate
 from pathlib import Path
 
 import pytest
@@ -23,11 +24,15 @@ CELL = re.compile(rf"yes{SYMBOL}?|{UNSUPPORTED.pattern}|{NOT_AVAILABLE}")
 
 
 def rows() -> list[list[str]]:
-    """Return the cells of each row of the table."""
+    """Return the cells of each row of the table, replacing "same" with the cell to its left."""
     text = (Path(__file__).parents[2] / "docs/reference/tested_combinations.md").read_text("utf-8")
     table = text[text.index("| feature |") :].partition("\n\n")[0]
-    lines = table.splitlines()
-    return [[cell.strip() for cell in line.strip("|").split("|")] for line in lines[2:]]
+    lines = table.splitlines()[2:]
+    written = [[cell.strip() for cell in line.strip("|").split("|")] for line in lines]
+    return [
+        list(accumulate(row, lambda left, cell: left if cell == "same" else cell))
+        for row in written
+    ]
 
 
 def collect_tests() -> list[pytest.Item]:
