@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from itertools import accumulate
 from pathlib import Path
 
 import pytest
@@ -27,12 +26,13 @@ def rows() -> list[list[str]]:
     """Return the cells of each row of the table, replacing "same" with the cell to its left."""
     text = (Path(__file__).parents[2] / "docs/reference/tested_combinations.md").read_text("utf-8")
     table = text[text.index("| feature |") :].partition("\n\n")[0]
-    lines = table.splitlines()[2:]
-    written = [[cell.strip() for cell in line.strip("|").split("|")] for line in lines]
-    return [
-        list(accumulate(row, lambda left, cell: left if cell == "same" else cell))
-        for row in written
-    ]
+    lines = table.splitlines()
+    result = [[cell.strip() for cell in line.strip("|").split("|")] for line in lines[2:]]
+    for row in result:
+        for column, cell in enumerate(row):
+            if cell == "same":
+                row[column] = row[column - 1]
+    return result
 
 
 def collect_tests() -> list[pytest.Item]:
