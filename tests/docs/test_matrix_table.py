@@ -1,4 +1,4 @@
-"""Checks the runtime table in docs/limits.md against the tests in tests/matrix.
+"""Checks the table in docs/reference/tested_combinations.md against the tests in tests/matrix.
 
 Each test declares the cells that it covers with ``@pytest.mark.cell(feature, runtime)``.
 """
@@ -23,11 +23,16 @@ CELL = re.compile(rf"yes{SYMBOL}?|{UNSUPPORTED.pattern}|{NOT_AVAILABLE}")
 
 
 def rows() -> list[list[str]]:
-    """Return the cells of each row of the table."""
-    text = (Path(__file__).parents[2] / "docs/limits.md").read_text("utf-8")
+    """Return the cells of each row of the table, replacing "same" with the cell to its left."""
+    text = (Path(__file__).parents[2] / "docs/reference/tested_combinations.md").read_text("utf-8")
     table = text[text.index("| feature |") :].partition("\n\n")[0]
     lines = table.splitlines()
-    return [[cell.strip() for cell in line.strip("|").split("|")] for line in lines[2:]]
+    result = [[cell.strip() for cell in line.strip("|").split("|")] for line in lines[2:]]
+    for row in result:
+        for column, cell in enumerate(row):
+            if cell == "same":
+                row[column] = row[column - 1]
+    return result
 
 
 def collect_tests() -> list[pytest.Item]:
