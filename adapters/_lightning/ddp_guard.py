@@ -166,8 +166,9 @@ class DDPGuard:
             "backward",
             f"the loss did not use the parameters {abbreviate(unused)}, but DDP is waiting for"
             " their gradients",
-            'Pass strategy="ddp_find_unused_parameters_true" to the Trainer. If you use a strategy'
-            " object, create it with find_unused_parameters=True.",
+            "If they should have been used, look for a detach() or no_grad() between them and the"
+            ' loss. Otherwise, pass strategy="ddp_find_unused_parameters_true" to the Trainer. If'
+            " you use a strategy object, create it with find_unused_parameters=True.",
             kind=ContextError,
         )
 

@@ -53,8 +53,9 @@ def check_strategy(strategy: object, local_state: RankLocalState, *, exporter: s
     )
     if not is_plain_ddp(strategy) and "SingleDeviceStrategy" not in bases:
         alternative = (
-            "Alternatively, store the per-rank weights as DTensors under ModelParallelStrategy and"
-            " read them with collectives.nn.local_shard."
+            "It runs plain DDP, so your current strategy's sharding and options will no longer"
+            " apply. Alternatively, store the per-rank weights as DTensors under"
+            " ModelParallelStrategy and read them with collectives.nn.local_shard."
         )
     elif not comes_first:
         alternative = (

@@ -111,7 +111,7 @@ class EvenBatches:
             'only some ranks skip this training step, because even_steps(mode="max_size") gave'
             " them None as their batch",
             'If the step communicates, training will hang. Pass mode="min_size" for the training'
-            " loader.",
+            " loader, which drops the extra batches on ranks that have more.",
         )
         if self._has_ddp and self._trainer.lightning_module.automatic_optimization:
             raise error
@@ -123,10 +123,11 @@ class EvenBatches:
         if self._may_warn:
             self._may_warn = False
             warnings.warn(
-                f"fit: {difference}. To keep the ranks in sync and avoid a possible hang, {_HINT}."
-                " Otherwise, training will hang if the ranks stop at different steps, or if any"
-                " rank communicates or saves a checkpoint at the end of its epoch. With an"
-                " epoch-based LR scheduler, their weights will also diverge.",
+                f"fit: {difference}. To keep the ranks in sync and avoid a possible hang, {_HINT},"
+                " which drops the extra batches on ranks that have more. Otherwise, training will"
+                " hang if the ranks stop at different steps, or if any rank communicates or saves"
+                " a checkpoint at the end of its epoch. With an epoch-based LR scheduler, their"
+                " weights will also diverge.",
                 stacklevel=1,
             )
 

@@ -13,6 +13,7 @@ from torch import Tensor
 
 from .._operations.host_values import CallKey, gather_integers
 from .._protocol.plan import find_group
+from .._training.ddp import SAMPLES_HINT
 from .._training.initial_values import has_dense_values
 from .._utils.reporting import rank_error
 from .._utils.values import checksum, leaves
@@ -56,20 +57,19 @@ def compare_batches(
             problem = f'ranks {list(by_rank)} got different first batches, but samples="same"'
             hint = (
                 "Pass sampler=collectives.distributed_sampler(dataset, exchange,"
-                f" replicate={selection.axis!r}) to every DataLoader, and use the same seed for"
-                " random augmentations on these ranks. If every rank in the job needs the same"
-                " batches, use_distributed_sampler=False also works. If the ranks are meant to"
-                ' split a dataset, pass samples="split"'
+                f" replicate={selection.axis!r}) to every DataLoader, adding"
+                " shuffle=False for evaluation. Random augmentations need a separate generator"
+                " with the same seed on these ranks, since the global RNG can diverge later."
             )
         elif selection.samples == "split" and are_equal and len(by_rank) == placement.num_shards:
             problem = f'ranks {list(by_rank)} got the same first batch, but samples="split"'
             hint = (
-                "Give the DataLoader a DistributedSampler or, for a streaming dataset, give each"
-                " rank its own share of the stream"
+                "If the ranks should split the dataset, give the DataLoader a DistributedSampler"
+                " or, for a streaming dataset, give each rank its own share of the stream."
             )
         else:
             continue
-        hint += '. For any other setup, pass samples="own".'
+        hint += f"\n{SAMPLES_HINT}"
         error = rank_error(exchange, "rank_local", problem, hint, kind=ExchangeMismatch)
         if not is_guess:
             raise error

@@ -365,8 +365,8 @@ def _reject_gradient(where: Ranked, name: str, _gradient: Tensor | None) -> None
         where,
         "backward",
         f"{name} was frozen when training started, so DDP does not average its gradient",
-        "Unfreeze it between training runs, or leave it unfrozen from the start with an initial"
-        " learning rate of 0.",
+        "Unfreeze it between training runs. In a custom training loop, you then need to call"
+        " rank_local again and wrap the model in DDP.",
         kind=ContextError,
     )
 
@@ -405,7 +405,8 @@ def warn_if_buffers_differ(selection: Selection, exchange: Exchange) -> None:
         warnings.warn(
             f"rank_local: the buffers {abbreviate(differing)} differ across ranks and will be"
             " overwritten with rank 0's values. To keep each rank's values, pass these buffers to"
-            " rank_local as well. If they're randomly initialized, use the same seed on all ranks.",
+            " rank_local as well. If all ranks should use rank 0's values (e.g. for a random"
+            " projection), you can ignore this warning.",
             stacklevel=1,
         )
 
@@ -441,9 +442,9 @@ def _warn_if_placeholder(where: Ranked, loss: Tensor) -> None:
         f"rank_local: the loss looks like a placeholder {at_rank(where)}, but gradients are"
         f" averaged over all {where.size} ranks. If the per-rank losses are meant to be summed"
         " (e.g. for pipeline stages or tiles), your gradients will be too small. Return"
-        " exchange.all_reduce(own_loss) on all ranks, with own_loss set to zero on ranks that"
-        " don't have a loss, and don't multiply it by the number of ranks. If your mesh has a data"
-        " axis, pass the other axes as axis=. If you do want the mean, you can ignore this"
+        " exchange.all_reduce(own_loss) on all ranks, with own_loss set to a zero tensor on ranks"
+        " that don't have a loss, and don't multiply it by the number of ranks. If your mesh has a"
+        " data axis, pass the other axes as axis=. If you do want the mean, you can ignore this"
         " warning.",
         stacklevel=1,
     )

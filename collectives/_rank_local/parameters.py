@@ -9,6 +9,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
+from .._training.ddp import SAMPLES_HINT
 from .._utils.reporting import at_rank
 from ..errors import ArgumentError, ContextError
 from ..exchange import Exchange
@@ -71,11 +72,11 @@ def rank_local(
             to exist on every rank. With a Trainer, you can create them later, in
             ``configure_model``. If a tensor is tied to a rank-local tensor, it's rank-local under
             all of its names.
-        samples: Required. Pass ``"split"`` if the ranks split one dataset and so get different
-            batches, ``"same"`` if the ranks along ``axis`` get the same batches, or ``"own"`` for
-            anything else. This doesn't modify your loaders. It's used to check the first training
-            batch across ranks or, without a Trainer, the first arguments passed to DDP. A custom
-            loop that doesn't use DDP isn't checked.
+        samples: Required. Pass ``"same"`` if the ranks along ``axis`` work on the same batch (e.g.
+            pipeline stages or tensor parallelism), ``"split"`` if each rank brings its share of one
+            dataset, or ``"own"`` for anything else. This doesn't modify your loaders. It's used to
+            check the first training batch across ranks or, without a Trainer, the first arguments
+            passed to DDP. A custom loop that doesn't use DDP isn't checked.
         axis: The mesh axis that the model is sharded along. The other axes are data parallel. By
             default, every rank has its own shard.
         dims: Identifies rank-local tensors that are slices of one larger tensor, in rank order.
@@ -115,23 +116,21 @@ def rank_local(
         raise ArgumentError(
             "rank_local: expected attribute names as strings, got"
             f" {[type(name).__name__ for name in known]}. For example, call rank_local(self,"
-            ' self.exchange, "expert", samples="split").'
+            ' self.exchange, "expert", samples=...).'
         )
     if samples not in ("split", "same", "own"):
         raise ArgumentError(
             f'rank_local: expected samples= to be "split", "same" or "own", got {samples!r}.'
-            " Choose the one that describes your data loading:"
-            '\n- "split" if the ranks split one dataset (e.g. for experts).'
-            '\n- "same" if they need the same batches (e.g. for tensor parallelism).'
-            '\n- "own" for anything else. The batches won\'t be checked.'
+            f" {SAMPLES_HINT}"
         )
     try:
         dims = {name: operator.index(dim) for name, dim in dict(dims or {}).items()}
     except (TypeError, ValueError):
         raise ArgumentError(
-            'rank_local: expected one dimension for each name, e.g. dims={"head": 0}, got'
-            f" {dims!r}. If a parameter is tiled along multiple dimensions, store it as a DTensor"
-            " and read it with collectives.nn.local_shard instead of calling rank_local."
+            f"rank_local: expected one dimension for each name, got {dims!r}. For example,"
+            ' dims={"head": 0} means that all of head\'s tensors are split along dim 0. If a'
+            " parameter is tiled along multiple dimensions, use FSDP2 instead of rank_local and"
+            " DDP: store it as a DTensor and read it with collectives.nn.local_shard."
         ) from None
     selection = Selection(module, names, axis, independent=False, samples=samples, dims=dims)
     return _mark_module(selection, exchange, init_sync=False)

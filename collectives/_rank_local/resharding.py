@@ -363,7 +363,7 @@ def first_replica(value: dict[str, Any]) -> Any:
     """
     warnings.warn(
         f"the checkpoint has {value['num_shards']} independent replicas, and only the first will"
-        " be loaded. To choose a different one, load read_checkpoint(path)[rank].",
+        " be loaded. To choose a different one, load read_checkpoint(path)[replica].",
         stacklevel=1,
     )
     return value["by_shard"].get(0, MISSING)

@@ -178,7 +178,8 @@ class Selection:
                 f"expected an Exchange over all {dist.get_world_size()} ranks, got one over"
                 f" {group.size()}",
                 "To combine rank-local parameters with data parallelism, create the Exchange with"
-                " a Mesh over all ranks and pass axis=.",
+                " a Mesh over all ranks. Pass the sharded axis as axis=, both here and to every"
+                " operation, or the operations will span all ranks.",
             )
 
     def _names_with_tensors(self) -> list[str]:
@@ -196,7 +197,10 @@ class Selection:
         for key, x in self.tensors().items():
             if nn.parameter.is_lazy(x) or x.is_meta:
                 problem = f"{key} is lazy or on the meta device"
-                hint = "Materialize it first by running a forward pass or calling to_empty()."
+                hint = (
+                    "Run a forward pass to materialize a lazy module. For a meta module, call"
+                    " to_empty() on that module only, then initialize or load its weights."
+                )
                 raise rank_error(exchange, self.operation, problem, hint)
         for key, inner in self.module.named_modules():
             syncs_all_ranks = isinstance(inner, nn.SyncBatchNorm) and inner.process_group is None
@@ -206,7 +210,8 @@ class Selection:
                     self.operation,
                     f"{key} is rank-local, but it's a SyncBatchNorm that syncs across all ranks",
                     "Pass sync_batchnorm=False and convert only the shared submodules to"
-                    " SyncBatchNorm.",
+                    " SyncBatchNorm. This layer will then use only this rank's batch. If it has"
+                    " replicas, convert it with a process_group that contains just those ranks.",
                 )
             if is_fsdp_or_zero_module(inner):
                 problem = (
@@ -233,8 +238,9 @@ class Selection:
                 self.operation,
                 f"DDP overwrote {abbreviate(copied)} with rank 0's values",
                 f"Call {self.operation} on the entire module that DDP will wrap. Do this after"
-                " compiling or wrapping any submodules, but before wrapping the module in DDP."
-                " With Fabric, pass strategy=RankLocalStrategy() (from adapters.fabric).",
+                " compiling or wrapping any submodules, but before wrapping the module in DDP. If"
+                " only some submodules differ across ranks, pass their paths to rank_local. With"
+                " Fabric, pass strategy=RankLocalStrategy() (from adapters.fabric).",
                 kind=ContextError,
             )
 

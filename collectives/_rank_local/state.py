@@ -138,7 +138,9 @@ class RankLocalState:
             raise ArgumentError(
                 f"{self.operation}: this model was already marked as rank-local with different"
                 f" arguments (names={previous.names}, axis={previous.axis!r},"
-                f" samples={previous.samples!r}). Pass all the names in a single call."
+                f" samples={previous.samples!r}). Pass all the names in a single call, but only if"
+                " they're sharded along the same axis. A model can't be sharded along more than"
+                " one."
             )
         self.weights = replace(earlier.weights, exchange=self.control_exchange, is_returning=False)
         # The Exchange from the earlier rank_local call may still look up the module's shard through
@@ -221,7 +223,8 @@ class RankLocalState:
                     self.control_exchange,
                     self.operation,
                     f"{type(optimizer).__name__} needs the same parameters on all ranks",
-                    "Use an optimizer that updates each parameter independently, such as Adam.",
+                    "Replace a sharded optimizer with the one that it wraps. Replace LBFGS with a"
+                    " different algorithm that updates each parameter independently, such as Adam.",
                     kind=ContextError,
                 )
 
@@ -267,8 +270,9 @@ class RankLocalState:
                 self.operation,
                 "with same_loss=True, the gradients of the rank-local parameters would be"
                 f" {self._grad_hooks.placement.num_shards} times too small",
-                "Remove same_loss=True and any sum_gradient calls, and use plain slicing instead"
-                " of split.",
+                "Remove same_loss=True and any sum_gradient calls, and replace split with plain"
+                " slicing. If the model has shared parameters, it must also be wrapped in DDP,"
+                " which averages their gradients.",
             )
 
     def check_forward(self) -> None:

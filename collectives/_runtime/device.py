@@ -59,8 +59,10 @@ def pick_device(local_rank: int | None, requested: torch.device | None = None) -
             f"cannot select a device: expected a local rank below {count} (the number of visible"
             f" {kind} devices), got {local_rank}.\n"
             "To fix this, do one of the following:\n"
-            "- Set LOCAL_RANK.\n"
-            "- Start fewer processes per node.\n"
-            "- Pass a device with an index to the adapter."
+            "- Make one device visible for each process on this node.\n"
+            "- If your launcher doesn't provide a local rank, give each process its own LOCAL_RANK"
+            " or pass its own device index to the adapter.\n"
+            "- Start fewer processes per node. This reduces the world size, and with it the global"
+            " batch size."
         )
     return torch.device(kind, local_rank)

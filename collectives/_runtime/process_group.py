@@ -68,7 +68,9 @@ class GroupChoice:
         if group is not None and not callable(group) and not _is_group(group):
             raise ArgumentError(
                 "adapter: group=: expected a ProcessGroup, or a function that returns one, got"
-                f" {type(group).__name__}. Create one with torch.distributed.new_group()."
+                f" {type(group).__name__}. For a list of ranks, call"
+                " torch.distributed.new_group(ranks) with the same list on every rank. For a"
+                " DeviceMesh, use mesh.get_group(name)."
             )
         self.group = group
         self.mesh_axis = mesh_axis
@@ -145,7 +147,8 @@ def group_of_device_mesh(mesh: DeviceMesh) -> ProcessGroup:
         "from_device_mesh",
         f"none of the mesh's process groups has ranks {ranks} in this order",
         "Pass a one-dimensional slice of a mesh from init_device_mesh(), or pass the entire mesh"
-        " and select a dimension with axis= in each operation.",
+        " and select a dimension with axis= in each operation. Either way, an operation will only"
+        " cover the ranks along that dimension.",
         kind=ContextError,
     )
 
@@ -286,7 +289,8 @@ def check_context(context: Context, hint: str) -> None:
                 context,
                 "alone=True",
                 f"expected a single-process {context.source}, got {context.size} processes",
-                "Remove alone=True, or use RawDDPAdapter(alone=True) for rank-local work.",
+                "To keep the Exchange within this process, use RawDDPAdapter(alone=True). Remove"
+                " alone=True only if it should span all ranks.",
                 kind=ContextError,
             )
     elif group is None:
@@ -343,8 +347,7 @@ def _check_matches_group(group: ProcessGroup, reported: Context, hint: str) -> N
         raise ContextError(
             f"the {reported.source} and torch.distributed disagree: the {reported.source} reports"
             f" rank {reported.rank} of {reported.size}, but torch.distributed reports rank {rank}"
-            f" of {size}. {hint} Alternatively, pass group=torch.distributed.group.WORLD or"
-            " alone=True to the adapter."
+            f" of {size}. {hint}"
         )
 
 
@@ -355,7 +358,8 @@ def _check_member(group: ProcessGroup, reported: Context) -> None:
             reported,
             "group=",
             "this process is not a member of the given group",
-            "Use the Exchange only on ranks that belong to the group.",
+            "If every rank should be in a group, give each rank the group that contains it."
+            " Otherwise, use the Exchange only on ranks that belong to the group.",
             kind=ContextError,
         )
     try:
@@ -365,7 +369,7 @@ def _check_member(group: ProcessGroup, reported: Context) -> None:
             reported,
             "group=",
             "the given group has been destroyed",
-            "Create a new group and a new adapter.",
+            "Create a new group with the same ranks, and a new adapter.",
             kind=ContextError,
         ) from None
 
@@ -398,8 +402,9 @@ def _mesh_group(strategy: object, axis: str | None) -> ProcessGroup | None:
         if axis is None or (axis == "data_parallel" and _is_only_data_parallel(strategy)):
             return None
         raise ContextError(
-            f"mesh_axis={axis!r}: expected a strategy with a device mesh, got {kind}. Remove"
-            " mesh_axis=, or use a strategy that has a mesh, such as ModelParallelStrategy."
+            f"mesh_axis={axis!r}: expected a strategy with a device mesh, got {kind}. Instead of"
+            " mesh_axis=, pass the process group for that axis as group=. With neither, the"
+            " Exchange spans all ranks."
         )
     names = list(mesh.mesh_dim_names or ())
     if axis in names:
@@ -419,5 +424,6 @@ def _mesh_group(strategy: object, axis: str | None) -> ProcessGroup | None:
         f"mesh_axis is required because some ranks in {kind}'s device mesh {sizes} may have the"
         f" same batch {at_rank(_global_rank())}: expected one of {names}. Pass"
         " mesh_axis='data_parallel' to the adapter to exchange between ranks with different"
-        " batches, or group=lambda: torch.distributed.group.WORLD to exchange across all ranks."
+        " batches, or group=lambda: torch.distributed.group.WORLD to exchange across all ranks,"
+        " including those with the same batch."
     )

@@ -16,6 +16,17 @@ if TYPE_CHECKING:
 
     from ..exchange import Exchange
 
+SAMPLES_HINT = (
+    "Choose samples= based on what the ranks need:"
+    '\n- "same" if they work on the same batch, e.g. pipeline stages or tensor parallelism. Give'
+    " each DataLoader a collectives.distributed_sampler, with replicate= set to the axis that the"
+    " model is sharded along."
+    '\n- "split" if each rank brings its share of one dataset, e.g. for experts.'
+    '\n- "own" if each rank has its own dataset. The batches won\'t be checked, and a Trainer needs'
+    " use_distributed_sampler=False."
+    "\nIf your mesh has a data-parallel axis, also pass the sharded axis to rank_local as axis=."
+)
+
 
 def named_tensors(module: nn.Module) -> list[tuple[str, Tensor]]:
     """Return a module's named parameters and buffers."""
@@ -54,14 +65,13 @@ def check_same_tensors(tensors: Mapping[str, Tensor], exchange: Exchange) -> Non
     missing = find_mismatched_items(exchange, "compare_models", shapes)
     if missing:
         differing = [name + shape for name, shape in missing]
-        name, _ = missing[0]
-        owner = name.rpartition(".")[0] or name
         raise rank_error(
             exchange,
             "DDP",
             f"only some ranks have {abbreviate(differing)}, but DDP would copy these tensors from"
             " rank 0 and average their gradients",
-            "Pass everything that differs across ranks to rank_local, e.g. rank_local(self,"
-            f' self.exchange, "{owner}", samples="split").',
+            "If the ranks should have the same model, build it the same way on all of them."
+            " Otherwise, pass every per-rank module or tensor to rank_local, including any that"
+            f" have the same name and shape on all ranks. {SAMPLES_HINT}",
             kind=ExchangeMismatch,
         )

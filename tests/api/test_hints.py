@@ -13,9 +13,9 @@ from dataclasses import dataclass
 
 import pytest
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
-from collectives import Adapter, Exchange, Ring
+from collectives import Adapter, Exchange, Ring, distributed_sampler, rank_local
 from collectives.testing import simulate
 
 UNEVEN = (3, 1, 2)
@@ -77,7 +77,72 @@ HINTS["directions_are_positional"] = Hint(
 # ---- training ------------------------------------------------------------------------------------
 
 
-# (training rows)
+def make_stage(rank: int) -> nn.Module:
+    """Return a layer that multiplies its input by ``rank + 2``."""
+    stage = nn.Linear(FEATURES, FEATURES, bias=False, dtype=torch.float64)
+    stage.weight = nn.Parameter((rank + 2) * torch.eye(FEATURES, dtype=torch.float64))
+    return stage
+
+
+def pipeline_errors(ring: Exchange, x: Tensor) -> Tensor:
+    """Run three stages. The first reads inputs from its loader, and the last reads targets."""
+    stage = make_stage(ring.rank)
+    rank_local(stage, ring, "weight", samples="same")
+    dataset = ring.all_gather(x)
+    sampler = distributed_sampler(range(len(dataset)), ring, replicate="ring", shuffle=False)
+    batch = dataset[list(sampler)]
+    y = batch
+    for source in range(ring.size):
+        y = ring.broadcast(stage(y), source)
+    return ring.broadcast(y - batch.sin(), ring.size - 1)
+
+
+HINTS["pipeline_stages_need_the_same_samples"] = Hint(
+    mistake=lambda ring, _: rank_local(make_stage(ring.rank), ring, "weight"),
+    words='"same" if they work on the same batch, e.g. pipeline stages or tensor parallelism. Give'
+    " each DataLoader a collectives.distributed_sampler",
+    fixed=pipeline_errors,
+    single_process=lambda batches: [24 * torch.cat(batches) - torch.cat(batches).sin()] * 3,
+)
+
+
+def last_stage_gradient(ring: Exchange, x: Tensor, *, sum_losses: bool) -> Tensor:
+    """Return the last stage's weight gradient, when that's the only rank with a loss."""
+    stage = make_stage(ring.rank)
+    rank_local(stage, ring, "weight", samples="own")
+    last = ring.size - 1
+    own_loss = stage(x.detach()).sum() if ring.rank == last else x.new_zeros(())
+    ring.join(ring.all_reduce(own_loss) if sum_losses else own_loss).backward()
+    (weight,) = stage.parameters()
+    return ring.broadcast(torch.zeros_like(weight) if weight.grad is None else weight.grad, last)
+
+
+HINTS["placeholder_loss"] = Hint(
+    mistake=lambda ring, x: last_stage_gradient(ring, x, sum_losses=False),
+    words="exchange.all_reduce(own_loss) on all ranks, with own_loss set to a zero tensor",
+    fixed=lambda ring, x: last_stage_gradient(ring, x, sum_losses=True),
+    single_process=lambda batches: [batches[-1].detach().sum(0).expand(FEATURES, -1)] * 3,
+)
+
+
+def run_meta_expert(ring: Exchange, x: Tensor, *, materialize: bool) -> Tensor:
+    """Run a shared layer that already has its weights, then an expert built on the meta device."""
+    expert = make_stage(ring.rank).to("meta")
+    model = nn.Sequential(make_stage(0), expert)
+    if materialize:
+        expert.to_empty(device="cpu")
+        expert.load_state_dict(make_stage(ring.rank).state_dict())
+    rank_local(model, ring, "1", samples="split")
+    y: Tensor = model(x)
+    return y
+
+
+HINTS["rank_local_module_on_the_meta_device"] = Hint(
+    mistake=lambda ring, x: run_meta_expert(ring, x, materialize=False),
+    words="call to_empty() on that module only, then initialize or load its weights",
+    fixed=lambda ring, x: run_meta_expert(ring, x, materialize=True),
+    single_process=lambda batches: [2 * (rank + 2) * x for rank, x in enumerate(batches)],
+)
 
 
 # ---- sharded tensors -----------------------------------------------------------------------------

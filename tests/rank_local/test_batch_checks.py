@@ -14,6 +14,7 @@ import numpy as np
 import pytest
 import torch
 from torch import Tensor, nn
+from torch.nn.functional import cross_entropy
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, DistributedSampler
 
@@ -103,6 +104,62 @@ def test_suggested_fixes(rank: int) -> None:
     for splits in (True, False):
         trainer = make_trainer(use_distributed_sampler=splits)
         trainer.fit(TensorParallel(rank, "own"), DataLoader(DATA, 2))
+
+
+class Pipeline(pl.LightningModule):
+    """Two stages. The first reads inputs from its loader, and the second reads labels."""
+
+    def __init__(self, rank: int) -> None:
+        super().__init__()
+        self.stages = nn.ModuleDict({str(rank): linear(rank)})
+        self.exchange = Exchange(Ring, LightningAdapter(self), timeout=30)
+
+    def train_dataloader(self) -> DataLoader[Tensor]:
+        return DataLoader(DATA, 3)
+
+    def training_step(self, x: Tensor) -> Any:
+        (stage,) = self.stages.values()
+        is_first = self.exchange.rank == 0
+        hidden = self.exchange.permute(stage(x) if is_first else None, [(0, 1)], shapes="discover")
+        loss = None if is_first else cross_entropy(stage(hidden), x.argmax(1))
+        return self.exchange.broadcast(loss, 1)
+
+    def configure_optimizers(self) -> Any:
+        return adam(self.parameters())
+
+
+class FixedPipeline(Pipeline):
+    def __init__(self, rank: int) -> None:
+        super().__init__(rank)
+        rank_local(self, self.exchange, "stages", samples="same")
+
+    def train_dataloader(self) -> DataLoader[Tensor]:
+        sampler: Any = distributed_sampler(DATA, self.exchange, replicate="ring")
+        return DataLoader(DATA, 3, sampler=sampler)
+
+
+@pytest.mark.slow
+@pytest.mark.ranks(2, timeout=100)
+def test_following_the_hint_for_a_pipeline_matches_a_single_process(rank: int) -> None:
+    hint = (
+        r'(?s)pass every per-rank module or tensor to rank_local.*"same" if [^\n]* pipeline stages'
+        r"[^\n]* Give each DataLoader a collectives.distributed_sampler, with replicate="
+    )
+    with pytest.raises(ExchangeMismatch, match=hint):
+        make_trainer(use_distributed_sampler=True).fit(Pipeline(rank))
+    module = FixedPipeline(rank)
+    make_trainer(use_distributed_sampler=True, max_epochs=2).fit(module)
+
+    model = nn.Sequential(linear(0), linear(1))
+    optimizer = adam(model.parameters())
+    sampler: Any = DistributedSampler(DATA, num_replicas=1, rank=0)
+    for epoch in range(2):
+        sampler.set_epoch(epoch)
+        for x in DataLoader(DATA, 3, sampler=sampler):
+            optimizer.zero_grad()
+            cross_entropy(model(x), x.argmax(1)).backward()  # type: ignore[no-untyped-call]
+            optimizer.step()
+    assert_same(module.stages[str(rank)].state_dict(), model[rank].state_dict())
 
 
 @pytest.mark.slow
@@ -253,7 +310,7 @@ def test_samples_is_required_and_equal_on_all_ranks() -> None:
         exchange = Exchange(Ring, adapter)
         wrong: Any
         for wrong in ({}, {"samples": "all"}):
-            with pytest.raises(ArgumentError, match=r'(?s)"split" if .* "same" if .* "own" for'):
+            with pytest.raises(ArgumentError, match=r'(?s)"same" if .* "split" if .* "own" if'):
                 rank_local(linear(0), exchange, "bias", **wrong)
         with pytest.raises(ArgumentError, match="axis= or samples= differs across ranks"):
             rank_local(linear(0), exchange, "bias", samples="same" if exchange.rank else "own")
