@@ -700,7 +700,7 @@ def test_rejections(rank: int) -> None:
         ExchangeMismatch, match=r"only some ranks have forgotten0\.bias of shape \(3,\)"
     ):
         fit(module)
-    with pytest.raises(ArgumentError, match=r'by its path, e\.g\. "model\.expert"'):
+    with pytest.raises(ArgumentError, match=r'their paths to rank_local, e\.g\. "model\.expert"'):
         rank_local(module.get_submodule("trunk"), module.exchange, "bias", samples="split")
     with pytest.raises(ContextError, match=r"Use LightningAdapter\(self\)"):
         rank_local(pl.LightningModule(), Exchange(Ring, RawDDPAdapter()), "expert", samples="split")
