@@ -104,8 +104,8 @@ class WeightsState:
             f"the weights belong to shard {shard_id[0]} of {shard_id[1]}, but this rank needs"
             f" shard {placement.shard} of {placement.num_shards}",
             "Save a checkpoint on all ranks with the Trainer, fabric.save or"
-            " rank_local_parameters.save, then load that file into a new model. To give this rank"
-            " a copy of another shard's weights instead of its own, pass dict(state_dict) to"
+            " rank_local_parameters.save, then load that file into a new model. To replace this"
+            " rank's shard with a copy of the other shard's weights, pass dict(state_dict) to"
             " load_state_dict.",
             kind=CheckpointError,
         )

@@ -59,7 +59,7 @@ def pick_device(local_rank: int | None, requested: torch.device | None = None) -
             f"cannot select a device: expected a local rank below {count} (the number of visible"
             f" {kind} devices), got {local_rank}.\n"
             "To fix this, do one of the following:\n"
-            "- Make one device visible for each process on this node.\n"
+            "- Make as many devices visible as there are processes on this node.\n"
             "- If your launcher doesn't provide a local rank, give each process its own LOCAL_RANK"
             " or pass its own device index to the adapter.\n"
             "- Start fewer processes per node. This reduces the world size, and with it the global"
