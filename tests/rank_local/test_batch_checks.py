@@ -157,7 +157,7 @@ def test_following_the_hint_for_a_pipeline_matches_a_single_process(rank: int) -
         sampler.set_epoch(epoch)
         for x in DataLoader(DATA, 3, sampler=sampler):
             optimizer.zero_grad()
-            cross_entropy(model(x), x.argmax(1)).backward()  # type: ignore[no-untyped-call]
+            cross_entropy(model(x), x.argmax(1)).backward()
             optimizer.step()
     assert_same(module.stages[str(rank)].state_dict(), model[rank].state_dict())
 
