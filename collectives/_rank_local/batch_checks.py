@@ -57,9 +57,9 @@ def compare_batches(
             problem = f'ranks {list(by_rank)} got different first batches, but samples="same"'
             hint = (
                 "Pass sampler=collectives.distributed_sampler(dataset, exchange,"
-                f" replicate={selection.axis!r}) to every DataLoader, adding"
-                " shuffle=False for evaluation. Random augmentations need a separate generator"
-                " with the same seed on these ranks, since the global RNG can diverge later."
+                f" replicate={_replicate(selection)}) to every DataLoader, adding shuffle=False"
+                " for evaluation. Random augmentations need a separate generator with the same"
+                " seed on these ranks, since the global RNG can diverge later."
             )
         elif selection.samples == "split" and are_equal and len(by_rank) == placement.num_shards:
             problem = f'ranks {list(by_rank)} got the same first batch, but samples="split"'
@@ -102,9 +102,15 @@ def compare_evaluation_batches(batch: object, selection: Selection, exchange: Ex
             f"rank_local: ranks {list(group.ranks)} got different evaluation batches, but"
             ' samples="same". Any output that combines their shards will be wrong. Pass'
             " sampler=collectives.distributed_sampler(dataset, exchange,"
-            f" replicate={selection.axis!r}, shuffle=False) to the evaluation DataLoader as well.",
+            f" replicate={_replicate(selection)}, shuffle=False) to the evaluation DataLoader as"
+            " well.",
             stacklevel=1,
         )
+
+
+def _replicate(selection: Selection) -> str:
+    """Return the code for a ``replicate=`` argument that gives every shard the same samples."""
+    return "exchange.topology.axes" if selection.axis is None else repr(selection.axis)
 
 
 def _batch_checksum(batch: object, selection: Selection) -> int:

@@ -63,7 +63,8 @@ class TensorParallel(pl.LightningModule):
 
 class WithSampler(TensorParallel):
     def train_dataloader(self) -> DataLoader[Tensor]:
-        sampler: Any = distributed_sampler(DATA, self.exchange, replicate=self.axis, shuffle=False)
+        axes = self.axis or self.exchange.topology.axes
+        sampler: Any = distributed_sampler(DATA, self.exchange, replicate=axes, shuffle=False)
         return DataLoader(DATA, 2, sampler=sampler)
 
 
@@ -83,7 +84,8 @@ def check_against_single_process(module: TensorParallel, rank: int, batch_size: 
 @pytest.mark.ranks(2, 4, timeout=100)
 def test_same_rejects_lightnings_sampler(rank: int, world_size: int) -> None:
     axis = "tensor" if world_size == 4 else None
-    with pytest.raises(ExchangeMismatch, match=f"{DIFFERENT}.*replicate={axis!r}"):
+    axes = repr(axis) if axis else "exchange.topology.axes"
+    with pytest.raises(ExchangeMismatch, match=f"{DIFFERENT}.*replicate={axes}"):
         make_trainer(use_distributed_sampler=True).fit(
             TensorParallel(rank, "same", axis), DataLoader(DATA, 2)
         )
@@ -185,7 +187,8 @@ class Evaluated(TensorParallel):
         return self.training_step(x)
 
     def val_dataloader(self) -> DataLoader[Tensor]:
-        sampler: Any = distributed_sampler(DATA, self.exchange, replicate=self.axis, shuffle=False)
+        axes = self.axis or self.exchange.topology.axes
+        sampler: Any = distributed_sampler(DATA, self.exchange, replicate=axes, shuffle=False)
         return DataLoader(DATA, 2, sampler=sampler)
 
 
