@@ -291,7 +291,7 @@ def check_allocation(
                 operation,
                 f"the tensors that other ranks announced need {needed / 2**30:.4g} GiB, but"
                 f" {device} has {capacity / 2**30:.4g} GiB",
-                "Split them across multiple calls.",
+                hint="",
             )
 
 
@@ -330,7 +330,7 @@ def _check_local_length(exchange: ExchangeBase, operation: str, message: bytes) 
             operation,
             f"a pytree's Python values and description are limited to {MAX_MESSAGE_BYTES} bytes,"
             f" but this one needs {len(message)}",
-            "Convert long lists to tensors, or split the pytree across multiple calls.",
+            "Convert long lists of numbers with np.array, since arrays have no such limit.",
         )
 
 

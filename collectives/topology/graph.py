@@ -80,7 +80,8 @@ class Topology(ABC):
         if not _rows_sum_to_one(matrix) and not _columns_sum_to_one(matrix):
             raise TopologyError(
                 "spectral_gap: each rank's weights, including its self-weight, must sum to 1, got"
-                f" {matrix.sum(axis=1)}. Omit self_weights=, or use graph.metropolis()."
+                f" {matrix.sum(axis=1)}. If you omit self_weights=, each self-weight becomes 1"
+                " minus the rank's incoming weights."
             )
         if self.size == 1:
             return 1.0
@@ -314,17 +315,21 @@ class Graph(Topology):
         except (AttributeError, TypeError) as error:
             raise TopologyError(
                 f"Graph.from_networkx: expected a networkx graph, got {network!r}. To build a"
-                " graph from pairs of ranks, use Graph(size, edges)."
+                " graph from pairs of ranks, use Graph(size, edges). Its edges are directed, so"
+                " list both (a, b) and (b, a) for an undirected graph."
             ) from error
         size = len(nodes)
-        hint = ". Relabel the nodes with networkx.convert_node_labels_to_integers."
+        hint = (
+            ". To assign ranks to the nodes in sorted order, use"
+            " networkx.convert_node_labels_to_integers(network, ordering='sorted')."
+        )
         for node in nodes:
             check_int("Graph.from_networkx", "every node", node, low=0, high=size - 1, hint=hint)
         for source, destination, value in edges:
             if weight is not None and value is None:
                 raise TopologyError(
                     f"Graph.from_networkx: every edge must have a {weight!r} attribute, but"
-                    f" {source}->{destination} doesn't. Set it on that edge, or omit weight=."
+                    f" {source}->{destination} doesn't. Set it on that edge."
                 )
         if not is_directed:
             for source, destination, value in edges.copy():
@@ -402,8 +407,9 @@ class Graph(Topology):
             if reverse_count != count:
                 raise TopologyError(
                     f"Graph.metropolis: every edge must have a reverse edge, got {count} of"
-                    f" {source}->{destination} and {reverse_count} of {destination}->{source}. Add"
-                    " the missing edges, or pass weights= to Graph instead."
+                    f" {source}->{destination} and {reverse_count} of {destination}->{source}. If"
+                    " the graph is meant to be undirected, add the missing edges. Otherwise, pass"
+                    " weights= to Graph instead."
                 )
         degrees = self._in_degrees()
         weights = []
@@ -500,6 +506,7 @@ def _default_self_weights(size: int, edges: Edges, weights: Weights) -> Weights:
     if largest > 1 + WEIGHT_TOLERANCE:
         raise TopologyError(
             f"Graph: each rank's incoming weights must sum to at most 1, got {largest} at rank"
-            f" {totals.index(largest)}. Reduce them, or pass self_weights=."
+            f" {totals.index(largest)}. For an average, normalize them. To keep them as they are,"
+            " also pass self_weights=."
         )
     return tuple(max(0.0, 1 - total) for total in totals)

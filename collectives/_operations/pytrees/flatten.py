@@ -69,8 +69,9 @@ _COLLATED_HINT = (
 )
 _RECORDS_HINT = (
     "If they're fields, pass a dict, e.g. {'query': query, 'document': document}. If you have one"
-    " record per sample, use collectives.gather_samples, or pass a list and convert its tensors"
-    " with .tolist()."
+    " record per sample, stack each field into a single tensor. If you don't need gradients, you"
+    " can instead pass a list and convert its tensors with .tolist(), or collect evaluation outputs"
+    " with collectives.gather_samples, which sorts them by id and drops duplicates."
 )
 
 
@@ -389,7 +390,10 @@ def _cannot_flatten(
             "expected a tensor, a numeric array, a real number or a string, or a tuple, list, dict"
             f" or dataclass (without init=False fields) of those, got {kind} at {location}"
         )
-        hint = "Convert it to a tensor, list or dict, or register its class as a pytree node."
+        hint = (
+            "Convert it to a tensor, list or dict that has all of its data, including any mask or"
+            " lengths, or register its class as a pytree node."
+        )
     else:
         problem = f"cannot send {node.unsendable[0]} of the {kind} at {location}"
         hint = (
@@ -399,7 +403,9 @@ def _cannot_flatten(
         if _is_tensordict(tree):
             hint = "Convert the TensorDict or tensorclass with .to_dict()."
         elif is_dataclass(tree) and not node.static:
-            hint = "Make it a field or a property, or register the class as a pytree node."
+            hint = (
+                "If it's computed from the fields, make it a property. Otherwise, make it a field."
+            )
     return rank_error(where, operation, problem, hint)
 
 
