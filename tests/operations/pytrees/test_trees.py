@@ -165,7 +165,7 @@ def test_attribute_of_a_dataclass_must_be_a_field_or_a_property() -> None:
         return Exchange(Ring, adapter).all_gather(image).rows
 
     assert simulate(2, program, "rows") == [6, 6]
-    with pytest.raises(ArgumentError, match=r"'height' of the Image .* or a property"):
+    with pytest.raises(ArgumentError, match=r"'height' of the Image .* make it a property"):
         simulate(2, program, "height")
 
 
