@@ -10,6 +10,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from typing import cast
 
 import pytest
 import torch
@@ -74,8 +75,12 @@ HINTS["send_only_to_the_left"] = Hint(
 )
 
 
+def adapter_of(ring: Exchange) -> Adapter:
+    return cast("Adapter", ring._endpoint.settings.adapter)
+
+
 def square_grid(ring: Exchange) -> Exchange:
-    return Exchange(Mesh((2, 2), axes=("y", "x")), ring._endpoint.settings.adapter)
+    return Exchange(Mesh((2, 2), axes=("y", "x")), adapter_of(ring))
 
 
 def gather_x_then_y(ring: Exchange, x: Tensor) -> Tensor:
@@ -101,7 +106,7 @@ HINTS["reduce_scatter_over_two_axes"] = Hint(
 
 
 def gossip_every_fourth_step(ring: Exchange, x: Tensor, *, counts_calls: bool) -> Tensor:
-    exchange = Exchange(Schedule.one_peer_exponential, ring._endpoint.settings.adapter)
+    exchange = Exchange(Schedule.one_peer_exponential, adapter_of(ring))
     weights = x.detach().clone()
     for earlier_calls, _training_step in enumerate(range(0, 8, 4)):
         exchange.gossip_([weights], step=earlier_calls if counts_calls else None)
@@ -118,7 +123,7 @@ HINTS["gossip_on_a_schedule"] = Hint(
 
 
 def mix_with_learned_weights(ring: Exchange, x: Tensor) -> Tensor:
-    own, left, right = x[0, :3]
+    own, left, right = x[0, :3].unbind()
     from_left, from_right = ring.neighbor_all_gather(x)
     return own * x + left * from_left + right * from_right
 
