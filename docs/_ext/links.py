@@ -49,9 +49,9 @@ SHARED_NAMES = {"all_gather", "all_reduce", "all_to_all", "reduce_scatter"}
 # Names in these modules are only linked when qualified, because they're either very generic or
 # also used by open_clip or by Exchange's methods.
 MODULES_WITHOUT_BARE_NAMES = ("collectives.compat.", "collectives.functional.")
-# Don't link bare names on this page. It discusses other libraries that also have a ClipLoss or an
+# Don't link bare names on these pages. They discuss other libraries that also have a ClipLoss or an
 # all_gather.
-PAGES_WITHOUT_BARE_NAMES = {"alternatives"}
+PAGES_WITHOUT_BARE_NAMES = {"alternatives", "howto/porting"}
 # On these pages, a call like gather(tree, dst) always refers to one of our operations.
 PAGES_OF_OPERATIONS = {"operations", "reference/operations"}
 

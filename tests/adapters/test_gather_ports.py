@@ -20,8 +20,8 @@ from tests.support.docs import ROOT
 from tests.support.lightning_runners import make_runtime
 
 
-def read_ports(page: str) -> list[tuple[str, str]]:
-    text = (ROOT / page).read_text("utf-8")
+def read_ports() -> list[tuple[str, str]]:
+    text = (ROOT / "docs/howto/porting.md").read_text("utf-8")
     return re.findall(r"^\| `(self\.all_gather\(.*?)` \| `(.*?)` \|", text, re.MULTILINE)
 
 
@@ -37,9 +37,8 @@ def evaluate(code: str, owner: Any, rank: int) -> tuple[Any, Tensor | None]:
 
 
 def check_ports(owner: Any, rank: int) -> None:
-    ports = read_ports("docs/howto/lightning.md")
+    ports = read_ports()
     assert len(ports) == 6
-    assert read_ports("docs/alternatives.md") == ports[:3]
     for original, port in ports:
         actual, expected = evaluate(port, owner, rank), evaluate(original, owner, rank)
         # Lightning converts a Python integer to int32.

@@ -54,6 +54,14 @@ def script(page: str, name: str) -> str:
     return code
 
 
+def table(page: str, heading: str) -> list[list[str]]:
+    """Return the cells of the table under a heading, row by row and without the header."""
+    text = (ROOT / page).read_text(encoding="utf-8")
+    section = text.split(f"# {heading}\n")[1].partition("\n#")[0]
+    lines = [line for line in section.splitlines() if line.startswith("| ")]
+    return [[cell.strip() for cell in line.split("|")[1:-1]] for line in lines[1:]]
+
+
 def pages_with_code() -> list[str]:
     """Return the English pages that contain Python code."""
     return [page for page in PAGES if "python" in dict(blocks(page)) and "/zh/" not in page]

@@ -186,16 +186,28 @@ def test_one_call_discovers_the_shapes_of_both_directions(rank: int) -> None:
     exchange = Exchange(Ring, RawDDPAdapter())
     for sizes in [(1, 3), (2, 0)]:
         tensors = [torch.full((size,), float(size), requires_grad=True) for size in sizes]
-        received = load_function(PAGE, "start_swap")(exchange, tensors[rank]).wait()
+        pairs = [(0, 1), (1, 0)]
+        received = exchange.permute(tensors[rank], pairs, shapes="discover", async_op=True).wait()
         assert_close(received, tensors[1 - rank])
         exchange.join(received.square().sum()).backward()
         assert_close(tensors[rank].grad, 2 * tensors[rank])
 
 
+def ask(exchange: Exchange, x: Tensor) -> Any:
+    """Run the guide's ``ask_fails`` with ``sending.wait()`` moved up a line, as it advises."""
+    (code,) = [code for _, code in blocks(PAGE) if "def ask_fails(" in code]
+    *start, receive, wait, end = code.splitlines()
+    assert wait.strip() == "sending.wait()"
+    namespace: dict[str, Any] = {"torch": torch}
+    exec("\n".join([*start, wait, receive, end]), namespace)
+    return namespace["ask_fails"](exchange, x)
+
+
 def gradient_through(name: str) -> Tensor | None:
     exchange = Exchange(Ring, RawDDPAdapter())
     x = torch.tensor(2.0 + exchange.rank, requires_grad=True)
-    result = load_function(PAGE, name)(exchange, x)
+    function = ask if name == "ask" else load_function(PAGE, name)
+    result = function(exchange, x)
     exchange.join((1 + exchange.rank) * result).backward()
     return x.grad
 
