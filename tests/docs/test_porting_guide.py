@@ -108,6 +108,7 @@ def loss_and_gradients(sign: str, batch: Tensor) -> list[Tensor]:
     return [*losses, *(parameter.grad for parameter in model.parameters())]
 
 
+@pytest.mark.slow
 @pytest.mark.ranks(3, timeout=60)
 def test_both_sides_of_the_diff_equal_a_single_process(rank: int) -> None:
     reference = model_from_diff("-")
@@ -274,6 +275,7 @@ class KeepsKeys(LightningModule):
         return torch.optim.SGD(self.parameters(), lr=0.1)
 
 
+@pytest.mark.slow
 @difference("self.kept")
 @pytest.mark.ranks(3, timeout=60)
 def test_kept_tensor(old: str, new: str, rank: int) -> None:
