@@ -69,7 +69,7 @@ HINTS: dict[str, Hint] = {}
 
 def info_nce(queries: Tensor, keys: Tensor, offset: int) -> Tensor:
     targets = offset + torch.arange(len(queries))
-    return torch.nn.functional.cross_entropy(queries.sin() @ keys.T, targets, reduction="none")
+    return cross_entropy(queries.sin() @ keys.T, targets, reduction="none")
 
 
 def uneven_info_nce(ring: Exchange, x: Tensor) -> Tensor:
@@ -224,12 +224,8 @@ HINTS["send_only_to_the_left"] = Hint(
 )
 
 
-def adapter_of(ring: Exchange) -> Adapter:
-    return cast("Adapter", ring._endpoint.settings.adapter)
-
-
 def square_grid(ring: Exchange) -> Exchange:
-    return Exchange(Mesh((2, 2), axes=("y", "x")), adapter_of(ring))
+    return Exchange(Mesh((2, 2), axes=("y", "x")), ring._adapter)
 
 
 def gather_x_then_y(ring: Exchange, x: Tensor) -> Tensor:
@@ -255,7 +251,7 @@ HINTS["reduce_scatter_over_two_axes"] = Hint(
 
 
 def gossip_every_fourth_step(ring: Exchange, x: Tensor, *, counts_calls: bool) -> Tensor:
-    exchange = Exchange(Schedule.one_peer_exponential, adapter_of(ring))
+    exchange = Exchange(Schedule.one_peer_exponential, ring._adapter)
     weights = x.detach().clone()
     for earlier_calls, _training_step in enumerate(range(0, 8, 4)):
         exchange.gossip_([weights], step=earlier_calls if counts_calls else None)
@@ -596,7 +592,92 @@ HINTS["as_strided_reads_outside_a_view"] = Hint(
 # ---- calls ported from other libraries -----------------------------------------------------------
 
 
-# (porting rows)
+def sum_without_using_the_result(ring: Exchange, x: Tensor) -> Tensor:
+    total = 2 * x
+    ring.all_reduce(total)
+    return total
+
+
+def sum_in_place(ring: Exchange, x: Tensor) -> Tensor:
+    total = 2 * x
+    total.copy_(ring.all_reduce(total))
+    return total
+
+
+HINTS["all_reduce_is_not_in_place"] = Hint(
+    mistake=sum_without_using_the_result,
+    words="update a tensor in place with x.copy_(all_reduce(...))",
+    fixed=sum_in_place,
+    single_process=lambda batches: [2 * torch.stack(batches).sum(0)] * 3,
+    batch_sizes=EVEN,
+)
+
+
+def one_tensor_per_rank(x: Tensor) -> list[Tensor]:
+    return [x, x[:1].sin(), x.cos()]
+
+
+def send_one_tensor_per_rank(ring: Exchange, x: Tensor) -> Tensor:
+    tensors = one_tensor_per_rank(x)
+    return ring.all_to_all(torch.cat(tensors), sizes=[len(x) for x in tensors])
+
+
+HINTS["all_to_all_of_a_list"] = Hint(
+    mistake=lambda ring, x: ring.all_to_all(one_tensor_per_rank(x)),
+    words="pass torch.cat(tensors) with sizes=[len(x) for x in tensors]",
+    fixed=send_one_tensor_per_rank,
+    single_process=lambda batches: [
+        torch.cat([one_tensor_per_rank(x)[rank] for x in batches]) for rank in range(3)
+    ],
+)
+
+
+def sum_of_three_rows(padded: Tensor) -> Tensor:
+    return padded.unfold(0, 3, 1).sum(-1)
+
+
+def line_of(ring: Exchange) -> Exchange:
+    return Exchange(Ring(3, periodic=False), ring._adapter)
+
+
+HINTS["zero_padding_on_a_ring"] = Hint(
+    mistake=lambda ring, x: ring.halo_exchange(x, {0: "ring"}),
+    words="To pad the ends, use an Exchange whose topology has periodic=False",
+    fixed=lambda ring, x: sum_of_three_rows(line_of(ring).halo_exchange(x, {0: "ring"})),
+    single_process=on_full(lambda x: sum_of_three_rows(nn.functional.pad(x, (0, 0, 1, 1)))),
+)
+
+HINTS["receive_without_a_template"] = Hint(
+    mistake=lambda ring, x: ring.permute(None if ring.rank else x, [(0, 1)]),
+    words="pass shapes='discover' on both ranks",
+    fixed=lambda ring, x: ring.permute(
+        cast("Tensor", None) if ring.rank else x, [(0, 1)], shapes="discover"
+    ),
+    single_process=lambda batches: [torch.zeros_like(batches[0]), batches[0]],
+    batch_sizes=(3, 1),
+)
+
+
+def sum_of_samples(ring: Exchange, x: Tensor, **options: Any) -> Tensor:
+    dataset = ring.all_gather(x)
+    sampler = distributed_sampler(range(len(dataset)), ring, **options)
+    return ring.all_reduce(dataset[list(sampler)].sum(0))
+
+
+HINTS["sampler_for_plain_ddp"] = Hint(
+    mistake=sum_of_samples,
+    words="as in plain DDP, pass replicate=()",
+    fixed=lambda ring, x: sum_of_samples(ring, x, replicate=()),
+    single_process=lambda batches: [torch.cat(batches).sum(0)] * 3,
+)
+
+HINTS["axis_instead_of_dim"] = Hint(
+    mistake=lambda ring, x: square_grid(ring).all_gather(x.T, axis=1),
+    words="To choose a tensor dimension, pass dim=",
+    fixed=lambda ring, x: square_grid(ring).all_gather(x.T, dim=1),
+    single_process=lambda batches: [torch.cat(batches).T] * 4,
+    batch_sizes=(3, 1, 2, 2),
+)
 
 
 # ---- the test ------------------------------------------------------------------------------------

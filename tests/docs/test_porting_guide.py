@@ -229,7 +229,7 @@ def test_group_rank(old: str, new: str, rank: int) -> None:
         assert_close(Exchange(Ring, RawDDPAdapter(group)).broadcast(samples(rank), 1), samples(2))
 
 
-@difference("dist.all_reduce")
+@difference("dist.all_reduce(x, group")
 @pytest.mark.ranks(4, timeout=60)
 def test_mesh_axis(old: str, new: str, rank: int) -> None:
     axes = ("data", "model")
@@ -238,6 +238,43 @@ def test_mesh_axis(old: str, new: str, rank: int) -> None:
     expected = run(old, "x", mesh=mesh, x=samples(rank))
     assert_close(run(new, "x", grid=grid, x=samples(rank)), expected)
     assert_close(grid.all_reduce(samples(rank)), sum(map(samples, range(4))))
+
+
+@difference("dist.isend")
+@pytest.mark.ranks(3, timeout=60)
+def test_mesh_does_not_wrap_around(old: str, new: str, rank: int) -> None:
+    x = samples(rank)
+    sending = run(old, x=x, size=3)
+    expected = torch.empty_like(x)
+    dist.recv(expected, (rank - 1) % 3)
+    sending.wait()
+
+    evaluate = partial(run, Exchange=Exchange, mesh=init_device_mesh("cpu", (3,)), x=x)
+    assert_close(evaluate(new), expected)
+    assert differ(evaluate(new.replace(", periodic=True", "")), expected) == (rank == 0)
+
+
+@difference("for x in tensors")
+@pytest.mark.ranks(3, timeout=60)
+def test_loop_variable(old: str, new: str, rank: int) -> None:
+    def tensors_after(line: str) -> Any:
+        return run(line, "tensors", ring=make_ring(), tensors=[samples(rank), -samples(rank)])
+
+    assert_close(tensors_after(new), tensors_after(old))
+    assert differ(tensors_after(new.replace("x.copy_", "x = "))[0], tensors_after(old)[0])
+
+
+@difference("dist.all_reduce(loss)")
+@pytest.mark.filterwarnings("ignore:c10d..allreduce_. an autograd kernel")
+@pytest.mark.ranks(3, timeout=60)
+def test_reduced_loss(old: str, new: str, rank: int) -> None:
+    def gradient(line: str) -> Any:
+        x = samples(rank).requires_grad_()
+        run(line, "loss", loss=x.square().sum()).backward()
+        return x.grad
+
+    assert_close(gradient(new), gradient(old))
+    assert_close(gradient(new.replace(", same_loss=True", "")), 3 * gradient(old))
 
 
 @difference("reduce_from_tensor")
