@@ -211,7 +211,7 @@ def main() -> None:
     # samples, which can become false negatives. Trimming the dataset avoids the padding.
     train = train[: len(train) - len(train) % args.devices]
     group_size = args.devices // args.groups
-    mesh = Mesh((args.groups, group_size), axes=("groups", "negatives"), periodic=True)
+    mesh = Mesh((args.groups, group_size), axes=("groups", "negatives"))
     report = Report(collate(held_out), group_size)
     trainer = L.Trainer(
         accelerator=args.accelerator,

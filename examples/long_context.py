@@ -117,7 +117,7 @@ def main() -> None:
         parser.error("--replicas must divide --devices")
 
     shape = (args.replicas, args.devices // args.replicas)
-    mesh = Mesh(shape, axes=("data", "context"), periodic=True)
+    mesh = Mesh(shape, axes=("data", "context"))
     dataset = load_dataset(args.model, args.steps * args.replicas, args.seq_len)
     history = History()
     trainer = pl.Trainer(

@@ -52,7 +52,7 @@ def main() -> None:
 
     if not args.unconverted:
         shape = (args.replicas, config.world_size // args.replicas)
-        mesh = Mesh(shape, axes=("data", "context"), periodic=True)
+        mesh = Mesh(shape, axes=("data", "context"))
         exchange = Exchange(mesh, HFTrainerAdapter(trainer, replicate="context"))
         context_parallel(trainer.model, exchange, axis="context")
 

@@ -199,7 +199,7 @@ def main() -> None:
     data = TensorDataset(make_clips(args.steps * args.replicas * BATCH_SIZE))
     coarse = coarsen(make_clips(1))
     shape = (args.replicas, args.devices // args.replicas)
-    module = FlowMatching(model, data, coarse, Mesh(shape, axes=("data", "context"), periodic=True))
+    module = FlowMatching(model, data, coarse, Mesh(shape, axes=("data", "context")))
     history = History()
     trainer = Trainer(
         accelerator=args.accelerator,

@@ -215,8 +215,8 @@ def merge_specs(
             raise SampleError(
                 f"{name}{path} is {spec.dtype}, which cannot represent"
                 f" padding_value={spec.padding}",
-                "Give each field its own padding value, e.g."
-                " padding_value={'tokens': -100, 'mask': 0}.",
+                "Convert it to a dtype that can, e.g. with .long(). If this field needs a different"
+                " padding value, pass a dict with one value per field.",
             )
         merged[path] = spec._replace(row_shape=tuple(map(max, spec.row_shape, other.row_shape)))
     return merged

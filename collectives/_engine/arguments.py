@@ -98,8 +98,9 @@ def _find_rejection_reason(x: Tensor) -> tuple[str, str] | None:
     if is_subclass and hasattr(x, "to_local"):
         return (
             "a DTensor spans multiple ranks",
-            "Pass x.full_tensor() for its full value, or x.to_local() if you only want this rank's"
-            " shard or partial sum.",
+            "For this rank's shard or partial sum, pass x.to_local(), or"
+            " collectives.nn.local_shard(x) if it's a parameter. If you only need to read the full"
+            " value, without gradients or in-place updates, pass x.detach().full_tensor().",
         )
     if x.is_nested:
         return (

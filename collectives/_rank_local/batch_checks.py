@@ -58,8 +58,10 @@ def compare_batches(
             hint = (
                 "Pass sampler=collectives.distributed_sampler(dataset, exchange,"
                 f" replicate={_replicate(selection)}) to every DataLoader, adding shuffle=False"
-                " for evaluation. Random augmentations need a separate generator with the same"
-                " seed on these ranks, since the global RNG can diverge later."
+                " for evaluation. In a custom loop, call sampler.set_epoch(epoch) to reshuffle."
+                " If you have a custom sampler or random augmentations, keep them, but give them a"
+                " separate generator with the same seed on these ranks, since the global RNG can"
+                " diverge later."
             )
         elif selection.samples == "split" and are_equal and len(by_rank) == placement.num_shards:
             problem = f'ranks {list(by_rank)} got the same first batch, but samples="split"'

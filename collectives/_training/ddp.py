@@ -20,7 +20,7 @@ SAMPLES_HINT = (
     "Choose samples= based on what the ranks need:"
     '\n- "same" if they work on the same batch, e.g. pipeline stages or tensor parallelism. Give'
     " each DataLoader a collectives.distributed_sampler, with replicate= set to the axis that the"
-    " model is sharded along."
+    " model is sharded along. It shuffles by default, and a custom loop must call its set_epoch."
     '\n- "split" if each rank brings its share of one dataset, e.g. for experts.'
     '\n- "own" if each rank has its own dataset. The batches won\'t be checked, and a Trainer needs'
     " use_distributed_sampler=False."

@@ -17,7 +17,7 @@ _FACTORY = re.compile(r"(new_)?(zeros|ones|empty|full|tensor|arange|randn?|clone
 
 _USE_PERMUTE = (
     "Make the same call on both ranks instead: received = permute(x, [(src, dst)]). The receiver"
-    " passes its buffer as x, and gets the data as the return value."
+    " passes its buffer as x, and gets the data as the return value. The sender gets zeros."
 )
 _REPLACEMENTS = {
     "send": _USE_PERMUTE,
@@ -44,8 +44,9 @@ def warn_if_discarded(function: str) -> None:
     if site is not None and _discards_result(site, function):
         message = (
             f"{function}: the result is unused, and unlike in torch.distributed, it isn't written"
-            " into the input. Use the return value, or update a tensor in place with"
-            f" x.copy_({function}(...)). If you don't need the result, assign it to _."
+            " into the input. Use the return value on the ranks that receive data. To update x in"
+            " place with the result of all_reduce or broadcast, call x.copy_(result). If you don't"
+            " need the result, assign it to _."
         )
         warnings.warn_explicit(message, UserWarning, site.filename, site.line)
 
@@ -95,10 +96,13 @@ def _discards_result(site: CallSite, function: str) -> bool:
         return False
 
     is_called_directly = False
+    num_calls = 0
     depth = 1
     for instruction in reversed(executed):
         name = str(instruction.argval)
-        if instruction.opname in ("LOAD_ATTR", "LOAD_METHOD") and _FACTORY.fullmatch(name):
+        num_calls += instruction.opname.startswith("CALL")
+        is_attribute = instruction.opname in ("LOAD_ATTR", "LOAD_METHOD")
+        if num_calls > 1 and is_attribute and _FACTORY.fullmatch(name):
             return False  # A temporary input, as in the barrier all_reduce(torch.zeros(1)).
         # Deeper in the stack, the function is only an argument, as in ys.extend(map(function, xs)).
         if name == function and depth <= 2:

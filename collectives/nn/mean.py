@@ -10,7 +10,7 @@ from torch import Tensor
 from .._group_exchanges import check_exchange_or_group, find_exchange
 from .._utils.precision import HALF_DTYPES
 from .._utils.reporting import describe_argument, rank_error
-from ..topology.mesh import reject_axis_number
+from ..topology.mesh import reject_axis_numbers
 
 if TYPE_CHECKING:
     from .._group_exchanges import GroupOrMesh
@@ -77,8 +77,14 @@ def global_mean(
     check_exchange_or_group(_NAME, exchange, group)
     if exchange is None:
         exchange = find_exchange(group, x)
-    if type(axis) is int:
-        reject_axis_number(exchange.topology, axis, _NAME, "The mean is always taken over dim 0.")
+    if axis is not None and not isinstance(axis, str):
+        axes = axis if isinstance(axis, (tuple, list)) else [axis]
+        reject_axis_numbers(
+            exchange.topology,
+            axes,
+            _NAME,
+            "To average over more than dim 0, flatten those dims into it.",
+        )
     _check_rows(exchange, x)
     if mask is None:
         rows = x
@@ -105,9 +111,10 @@ def _check_rows(exchange: Exchange, x: object) -> None:
     if not isinstance(x, Tensor) or x.dim() == 0:
         problem = f"x must be a tensor with a batch dimension, got {describe_argument(x)}"
         hint = (
-            "Pass one value per sample, e.g. a loss computed with reduction='none'. If the loss"
-            " ignores some labels, also pass mask=labels != ignore_index. If it has class weights,"
-            " divide the result by the global_mean of the samples' weights, using the same mask."
+            "Pass one value per sample, such that their mean is your loss. For cross_entropy with"
+            " class indices, use reduction='none' and pass mask=labels != ignore_index. If it also"
+            " has weight=, divide the result by the global_mean of weight[labels], using the same"
+            " mask."
         )
         raise rank_error(exchange, _NAME, problem, hint)
 

@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 GatherState = Callable[..., list[Tensor]]
 
 
-def metric_sync_fn(exchange: Exchange, *, replicate: Axis | Sequence[Axis] = None) -> GatherState:
+def metric_sync_fn(exchange: Exchange, *, replicate: Axis | Sequence[Axis]) -> GatherState:
     """Return a ``dist_sync_fn`` that makes a torchmetrics metric count each sample only once.
 
     Every rank that splits a sample sees the entire sample, so a metric that sums counts over all
@@ -55,13 +55,12 @@ def metric_sync_fn(exchange: Exchange, *, replicate: Axis | Sequence[Axis] = Non
 
     Args:
         exchange: An Exchange over all ranks in the job.
-        replicate: Required. The mesh axis or axes that samples are replicated along, with the same
-            meaning as in :func:`distributed_sampler`.
+        replicate: The mesh axis or axes that samples are replicated along, with the same meaning as
+            in :func:`distributed_sampler`.
 
     Raises:
-        ArgumentError: Raised when the metric is computed if ``replicate`` is missing,
-            ``exchange`` covers only a subgroup, or the metric has non-tensor states, which it
-            gathers without using ``dist_sync_fn``.
+        ArgumentError: Raised when the metric is computed if ``exchange`` covers only a subgroup, or
+            if the metric has non-tensor states, which it gathers without using ``dist_sync_fn``.
         TopologyError: Raised when the metric is computed if the topology has no such axis.
 
     Example:
@@ -220,9 +219,10 @@ def _sync_and_check(metric: _Metric, sync_with: Callable[[GatherState], None]) -
         type(metric).__name__,
         "multiple ranks have identical metric states, so a sample that is split across them would"
         " be counted more than once",
-        "Create the metric with dist_sync_fn=collectives.parallel.metric_sync_fn(exchange), using"
-        " the same replicate= as your sampler. If each rank did update the metric with its own"
-        " data, pass dist_sync_fn=torchmetrics.utilities.distributed.gather_all_tensors instead.",
+        "Create the metric with dist_sync_fn=collectives.parallel.metric_sync_fn(exchange,"
+        " replicate=...), using the same replicate= as your sampler. If each rank did update the"
+        " metric with its own data, pass"
+        " dist_sync_fn=torchmetrics.utilities.distributed.gather_all_tensors instead.",
     )
 
 

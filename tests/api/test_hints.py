@@ -177,7 +177,7 @@ def loss_on_first_rank(ring: Exchange, x: Tensor) -> Tensor:
 
 HINTS["backward_on_one_rank"] = Hint(
     mistake=backward_on_first_rank,
-    words="use torch.zeros(()) on any rank whose loss shouldn't count",
+    words="If only one rank's loss should count, use torch.zeros(()) on the others",
     fixed=loss_on_first_rank,
     single_process=lambda batches: [torch.cat(batches).square().sum(), *torch.zeros(2)],
 )
@@ -338,7 +338,7 @@ def masked_cross_entropy(ring: Exchange, x: Tensor) -> Tensor:
 
 HINTS["mean_of_a_loss_that_ignores_labels"] = Hint(
     mistake=lambda ring, x: global_mean(cross_entropy(x, local_labels(ring)), ring),
-    words="reduction='none'. If the loss ignores some labels, also pass mask=labels != ignore",
+    words="use reduction='none' and pass mask=labels != ignore_index",
     fixed=masked_cross_entropy,
     single_process=lambda batches: [cross_entropy(torch.cat(batches), LABELS)] * 3,
 )
@@ -354,7 +354,7 @@ def weighted_cross_entropy(ring: Exchange, x: Tensor) -> Tensor:
 
 HINTS["mean_of_a_loss_with_class_weights"] = Hint(
     mistake=lambda ring, x: global_mean(cross_entropy(x, local_labels(ring), CLASS_WEIGHTS), ring),
-    words="divide the result by the global_mean of the samples' weights, using the same mask",
+    words="divide the result by the global_mean of weight[labels], using the same mask",
     fixed=weighted_cross_entropy,
     single_process=lambda batches: [cross_entropy(torch.cat(batches), LABELS, CLASS_WEIGHTS)] * 3,
 )
@@ -606,7 +606,7 @@ def sum_in_place(ring: Exchange, x: Tensor) -> Tensor:
 
 HINTS["all_reduce_is_not_in_place"] = Hint(
     mistake=sum_without_using_the_result,
-    words="update a tensor in place with x.copy_(all_reduce(...))",
+    words="all_reduce or broadcast, call x.copy_(result)",
     fixed=sum_in_place,
     single_process=lambda batches: [2 * torch.stack(batches).sum(0)] * 3,
     batch_sizes=EVEN,

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
 
+import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
@@ -67,6 +68,7 @@ def check_warns_at_last_line(source: str, text: str) -> None:
         "ring.all_reduce([x][0], 'max' if ring.size else 'min')",
         "ring.all_reduce(*[x], **{'op': 'max'})",
         "tensor = x\nring.all_reduce(tensor, str('sum'))",
+        "state.tensor = x\nring.all_reduce(state.tensor)",
         "y = torch.zeros(1)\nring.all_reduce(y)",
         "for each in [x, x]:\n    ring.all_reduce(each)",
         "with torch.no_grad():\n    ring.all_reduce(x)",
@@ -128,7 +130,14 @@ def test_any_destination_warns(source: str) -> None:
     assert len(warnings_from(source, size=6)) == 2
 
 
-@pytest.mark.parametrize("source", ["ring.all_reduce(x)", "ring.shift(x, async_op=True).wait()"])
+@pytest.mark.parametrize(
+    "source",
+    [
+        "ring.all_reduce(x)",
+        "ring.shift(x, async_op=True).wait()",
+        "ring.permute(x, [(0, 1), (1, 2), (2, 3), (3, 4), (4, 0)])",
+    ],
+)
 @pytest.mark.slow
 @pytest.mark.ranks(5)
 def test_only_a_few_ranks_warn(rank: int, source: str) -> None:
@@ -147,7 +156,8 @@ def test_checks_do_not_break_the_graph(rank: int) -> None:
     @torch.compile(fullgraph=True, backend="aot_eager")
     def step(x: Tensor) -> Tensor:
         x = ring.all_reduce(ring.broadcast(x, 1, shapes="same")) / ring.world_size
-        return torch.cat(ring.reduce_scatter([x, ring.permute(x, [(0, 1)])]))
+        x = ring.halo_exchange(x, {0: "ring"}, mode="circular")[1:-1]
+        return torch.cat(ring.reduce_scatter([x, ring.permute(x, [(0, 1)])], axis=0))
 
     assert step(torch.full((2,), float(rank))).tolist() == [2, 1]
 
@@ -185,6 +195,9 @@ def test_axis_number_is_rejected_if_it_could_mean_a_dim(name: str) -> None:
         for axis in (0, 1, -1):
             with pytest.raises(TopologyError, match=rf"{name}: .*\('dp', 'tp'\), got {axis}.* dim"):
                 call(named, x, axis)
+        for other in ((1,), np.int64(1)):
+            with pytest.raises(TopologyError, match=r"got 1.* dim"):
+                call(named, x, other)
         with pytest.raises(TopologyError, match=r"\('ring',\), got 1.* dim"):
             call(Exchange(Ring, adapter), x, 1)
         expected = call(named, x, "tp")

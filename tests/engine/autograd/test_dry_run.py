@@ -103,7 +103,7 @@ def test_boundaries_and_graphs_need_the_fake_backend(rank: int) -> None:
                 with fake_world(rank, 3):
                     program(Exchange(topology, RawDDPAdapter(device="cpu")), mode=FakeTensorMode)
             passes_no_tensor = name == "neighbor_all_to_all" and rank > 0
-            if name != "neighbor_all_reduce" and not passes_no_tensor:
+            if name not in ("neighbor_all_reduce", "ring_pass") and not passes_no_tensor:
                 with pytest.raises(ArgumentError, match="use PyTorch's 'fake' backend"):
                     on_one_rank(program, rank, topology)
 
