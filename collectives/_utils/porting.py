@@ -13,7 +13,7 @@ import torch
 from .call_site import CallSite, find_call_site
 
 # Matches the functions that create a tensor, such as torch.zeros, x.new_empty and x.clone.
-_FACTORY = re.compile(r"(new_)?(zeros|ones|empty|full|tensor|arange|randn?|clone)(_like)?")
+_FACTORY = re.compile(r"(new_)?(zeros|ones|empty|full|[tT]ensor|arange|randn?|clone)(_like)?")
 
 _USE_PERMUTE = (
     "Make the same call on both ranks instead: received = permute(x, [(src, dst)]). The receiver"

@@ -157,6 +157,7 @@ def test_checks_do_not_break_the_graph(rank: int) -> None:
     def step(x: Tensor) -> Tensor:
         x = ring.all_reduce(ring.broadcast(x, 1, shapes="same")) / ring.world_size
         x = ring.halo_exchange(x, {0: "ring"}, mode="circular")[1:-1]
+        assert not hasattr(ring, "to")
         return torch.cat(ring.reduce_scatter([x, ring.permute(x, [(0, 1)])], axis=0))
 
     assert step(torch.full((2,), float(rank))).tolist() == [2, 1]
