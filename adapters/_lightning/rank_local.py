@@ -54,8 +54,7 @@ def check_strategy(strategy: object, local_state: RankLocalState, *, exporter: s
     if not is_plain_ddp(strategy) and "SingleDeviceStrategy" not in bases:
         alternative = (
             "It runs plain DDP, so your current strategy's sharding and options will no longer"
-            " apply. Alternatively, store the per-rank weights as DTensors under"
-            " ModelParallelStrategy and read them with collectives.nn.local_shard."
+            " apply. For per-rank weights under FSDP2, see docs/howto/per_rank_weights.md."
         )
     elif not comes_first:
         alternative = (

@@ -108,7 +108,10 @@ def _find_rejection_reason(x: Tensor) -> tuple[str, str] | None:
             "To shift or gather it, send its values and the length of each sample.",
         )
     if x.layout is not torch.strided:
-        return f"expected a dense tensor, got layout {x.layout}", "Pass x.to_dense() instead."
+        return (
+            f"expected a dense tensor, got layout {x.layout}",
+            "Unless you need it updated in place, pass x.to_dense().",
+        )
     if x.is_meta:
         return "a meta tensor has no data to send", "To specify a result's shape, use like=."
     return None

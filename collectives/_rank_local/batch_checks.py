@@ -66,8 +66,9 @@ def compare_batches(
         elif selection.samples == "split" and are_equal and len(by_rank) == placement.num_shards:
             problem = f'ranks {list(by_rank)} got the same first batch, but samples="split"'
             hint = (
-                "If the ranks should split the dataset, give the DataLoader a DistributedSampler"
-                " or, for a streaming dataset, give each rank its own share of the stream."
+                "If the ranks should split the dataset or stream, give each rank its own share. If"
+                " you use a DistributedSampler for that, a custom loop must call its set_epoch. If"
+                " you have a custom sampler, keep it and seed it differently on each rank."
             )
         else:
             continue

@@ -405,8 +405,9 @@ def warn_if_buffers_differ(selection: Selection, exchange: Exchange) -> None:
         warnings.warn(
             f"rank_local: the buffers {abbreviate(differing)} differ across ranks and will be"
             " overwritten with rank 0's values. To keep each rank's values, pass these buffers to"
-            " rank_local as well. If all ranks should use rank 0's values (e.g. for a random"
-            " projection), you can ignore this warning.",
+            " rank_local as well. (With axis=, that only keeps the differences along that axis.)"
+            " If all ranks should use rank 0's values (e.g. for a random projection), you can"
+            " ignore this warning.",
             stacklevel=1,
         )
 

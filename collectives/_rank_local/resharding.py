@@ -291,8 +291,8 @@ class Resharder:
                     f"the checkpoint has a single {name}, but {len(shard_sizes)} shards of this"
                     " model have a tensor with that name",
                     "Give the tensor a different name in each shard, or pass dims= to rank_local"
-                    " if the shards are slices of one larger tensor. To initialize every shard"
-                    " with the same weights, use load_state_dict.",
+                    " if concatenating the shards in rank order gives the full tensor. To"
+                    " initialize every shard with the same weights, use load_state_dict.",
                 )
             dim = self._dims[name]
             total = sum(shard_sizes.values())
@@ -341,8 +341,8 @@ BY_SHARD_HINT = (
     "To fix this, do one of the following:"
     "\n- Resume on the same number of ranks that saved this checkpoint."
     "\n- Read the individual shards with read_checkpoint(path)."
-    "\n- If the shards are slices of larger tensors, merge them into one full model: pass dims= to"
-    " rank_local, resume on the original number of ranks, and save again."
+    "\n- If concatenating the shards in rank order gives the full tensors, you can merge them: pass"
+    " dims= to rank_local, resume on the original number of ranks, and save again."
 )
 
 

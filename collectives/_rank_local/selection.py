@@ -177,9 +177,9 @@ class Selection:
                 self.operation,
                 f"expected an Exchange over all {dist.get_world_size()} ranks, got one over"
                 f" {group.size()}",
-                "To combine rank-local parameters with data parallelism, create the Exchange with"
-                " a Mesh over all ranks. Pass the sharded axis as axis=, both here and to every"
-                " operation, or the operations will span all ranks.",
+                "To add data parallelism, use a Mesh over all ranks, and pass the sharded axis as"
+                " axis=, both here and to every operation. exchange.rank and exchange.size will"
+                " then be global, so choose each shard by its coordinate along that axis.",
             )
 
     def _names_with_tensors(self) -> list[str]:
@@ -199,7 +199,8 @@ class Selection:
                 problem = f"{key} is lazy or on the meta device"
                 hint = (
                     "Run a forward pass to materialize a lazy module. For a meta module, call"
-                    " to_empty() on that module only, then initialize or load its weights."
+                    " to_empty() on that module only, then initialize or load its weights and all"
+                    " of its buffers. Non-persistent buffers aren't in a state_dict."
                 )
                 raise rank_error(exchange, self.operation, problem, hint)
         for key, inner in self.module.named_modules():
@@ -219,8 +220,8 @@ class Selection:
                     " parameters as replicated"
                 )
                 hint = (
-                    "Use DDP instead. To use FSDP2, store the per-rank weights as DTensors and"
-                    " read them with collectives.nn.local_shard."
+                    "Use DDP instead. For per-rank weights under FSDP2, see"
+                    " docs/howto/per_rank_weights.md."
                 )
                 raise rank_error(exchange, self.operation, problem, hint, kind=ContextError)
 
@@ -238,9 +239,10 @@ class Selection:
                 self.operation,
                 f"DDP overwrote {abbreviate(copied)} with rank 0's values",
                 f"Call {self.operation} on the entire module that DDP will wrap. Do this after"
-                " compiling or wrapping any submodules, but before wrapping the module in DDP. If"
-                " only some submodules differ across ranks, pass their paths to rank_local. With"
-                " Fabric, pass strategy=RankLocalStrategy() (from adapters.fabric).",
+                " compiling or wrapping any submodules, but before wrapping the module in DDP. Note"
+                " that rank_local takes the paths of submodules, whereas independent_replicas gives"
+                " each rank its own copy of everything. With Fabric, pass"
+                " strategy=RankLocalStrategy() (from adapters.fabric).",
                 kind=ContextError,
             )
 

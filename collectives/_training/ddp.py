@@ -18,13 +18,13 @@ if TYPE_CHECKING:
 
 SAMPLES_HINT = (
     "Choose samples= based on what the ranks need:"
-    '\n- "same" if they work on the same batch, e.g. pipeline stages or tensor parallelism. Give'
-    " each DataLoader a collectives.distributed_sampler, with replicate= set to the axis that the"
-    " model is sharded along. It shuffles by default, and a custom loop must call its set_epoch."
+    '\n- "same" if they work on the same batch, e.g. pipeline stages or tensor parallelism. You'
+    " also have to make their loaders yield the same batches."
     '\n- "split" if each rank brings its share of one dataset, e.g. for experts.'
-    '\n- "own" if each rank has its own dataset. The batches won\'t be checked, and a Trainer needs'
-    " use_distributed_sampler=False."
+    '\n- "own" if each rank has its own dataset. The batches won\'t be checked. Pass'
+    " use_distributed_sampler=False to the Trainer or to fabric.setup_dataloaders."
     "\nIf your mesh has a data-parallel axis, also pass the sharded axis to rank_local as axis=."
+    " See docs/howto/per_rank_weights.md."
 )
 
 

@@ -17,7 +17,9 @@ _FACTORY = re.compile(r"(new_)?(zeros|ones|empty|full|[tT]ensor|arange|randn?|cl
 
 _USE_PERMUTE = (
     "Make the same call on both ranks instead: received = permute(x, [(src, dst)]). The receiver"
-    " passes its buffer as x, and gets the data as the return value. The sender gets zeros."
+    " passes its buffer as x and gets the data as the return value, while the sender gets zeros."
+    " If every rank sends to a neighbor, use shift or exchange instead. A Ring wraps around unless"
+    " you create it with periodic=False."
 )
 _REPLACEMENTS = {
     "send": _USE_PERMUTE,

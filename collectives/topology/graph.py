@@ -506,7 +506,8 @@ def _default_self_weights(size: int, edges: Edges, weights: Weights) -> Weights:
     if largest > 1 + WEIGHT_TOLERANCE:
         raise TopologyError(
             f"Graph: each rank's incoming weights must sum to at most 1, got {largest} at rank"
-            f" {totals.index(largest)}. For an average, normalize them. To keep them as they are,"
-            " also pass self_weights=."
+            f" {totals.index(largest)}. Each rank gives the remainder to its own value, so for"
+            " gossip, scale all weights by the same factor until every sum is below 1. To keep them"
+            " as they are, also pass self_weights=."
         )
     return tuple(max(0.0, 1 - total) for total in totals)

@@ -177,7 +177,7 @@ def loss_on_first_rank(ring: Exchange, x: Tensor) -> Tensor:
 
 HINTS["backward_on_one_rank"] = Hint(
     mistake=backward_on_first_rank,
-    words="If only one rank's loss should count, use torch.zeros(()) on the others",
+    words="A rank whose loss shouldn't count can use torch.zeros(())",
     fixed=loss_on_first_rank,
     single_process=lambda batches: [torch.cat(batches).square().sum(), *torch.zeros(2)],
 )
@@ -197,7 +197,7 @@ HINTS["no_grad_on_one_rank"] = Hint(
 
 HINTS["sparse_sum"] = Hint(
     mistake=lambda ring, x: ring.all_reduce(x.to_sparse()),
-    words="Pass x.to_dense() instead",
+    words="Unless you need it updated in place, pass x.to_dense()",
     fixed=lambda ring, x: ring.all_reduce(x.to_sparse().to_dense()),
     single_process=lambda batches: [torch.stack(batches).sum(0)] * 3,
     batch_sizes=EVEN,
@@ -468,8 +468,8 @@ def pipeline_errors(ring: Exchange, x: Tensor) -> Tensor:
 
 HINTS["pipeline_stages_need_the_same_samples"] = Hint(
     mistake=lambda ring, _: rank_local(make_stage(ring.rank), ring, "weight"),
-    words='"same" if they work on the same batch, e.g. pipeline stages or tensor parallelism. Give'
-    " each DataLoader a collectives.distributed_sampler",
+    words='"same" if they work on the same batch, e.g. pipeline stages or tensor parallelism. You'
+    " also have to make their loaders yield the same batches",
     fixed=pipeline_errors,
     single_process=lambda batches: [24 * torch.cat(batches) - torch.cat(batches).sin()] * 3,
 )

@@ -254,6 +254,48 @@ def test_mesh_does_not_wrap_around(old: str, new: str, rank: int) -> None:
     assert differ(evaluate(new.replace(", periodic=True", "")), expected) == (rank == 0)
 
 
+@difference("if rank > 0: dist.recv")
+@pytest.mark.ranks(3, timeout=60)
+def test_ring_wraps_around(old: str, new: str, rank: int) -> None:
+    y = samples(rank)
+    sends = [dist.isend(y, rank + 1)] if rank < 2 else []
+    expected = run(old, "x", x=torch.zeros_like(y))
+    for sending in filter(None, sends):
+        sending.wait()
+
+    names = {"Exchange": Exchange, "Ring": Ring, "size": 3, "adapter": RawDDPAdapter(), "y": y}
+    assert_close(run(new, "x", **names), expected)
+    assert differ(run(new.replace(", periodic=False", ""), "x", **names), expected) == (rank == 0)
+
+
+@pytest.mark.slow
+@difference("torch.compile")
+@pytest.mark.ranks(2, timeout=120)
+def test_compiled_statement(old: str, new: str, rank: int) -> None:
+    quick_torch = SimpleNamespace(compile=partial(torch.compile, backend="aot_eager"))
+
+    def input_after(line: str) -> Tensor:
+        x = samples(rank)
+        run(line, torch=quick_torch, ring=make_ring())(x)
+        return x
+
+    assert_close(input_after(new), input_after(old))
+    assert_close(input_after(new.replace("x.copy_", "")), samples(rank))
+
+
+@difference("dist.all_gather(parts")
+@pytest.mark.ranks(3, timeout=60)
+def test_spliced_gather(old: str, new: str, rank: int) -> None:
+    def gradient(line: str) -> Any:
+        x = samples(rank).requires_grad_()
+        parts = run(line, "parts", x=x, parts=[torch.empty_like(x) for _ in range(3)])
+        torch.autograd.backward(torch.cat(parts).logsumexp(0).sum())
+        return x.grad
+
+    assert_close(gradient(new), gradient(old))
+    assert_close(gradient(new.replace(", same_loss=True", "")), 3 * gradient(old))
+
+
 @difference("for x in tensors")
 @pytest.mark.ranks(3, timeout=60)
 def test_loop_variable(old: str, new: str, rank: int) -> None:
