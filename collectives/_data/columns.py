@@ -215,8 +215,9 @@ def merge_specs(
             raise SampleError(
                 f"{name}{path} is {spec.dtype}, which cannot represent"
                 f" padding_value={spec.padding}",
-                "Convert it to a dtype that can, e.g. with .long(). If this field needs a different"
-                " padding value, pass a dict with one value per field.",
+                "If your metric looks for this value in this field, convert the field to a dtype"
+                " that can represent it. Otherwise, pass a dict with one padding value per field,"
+                " e.g. False for a mask of valid positions.",
             )
         merged[path] = spec._replace(row_shape=tuple(map(max, spec.row_shape, other.row_shape)))
     return merged

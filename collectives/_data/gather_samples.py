@@ -497,8 +497,8 @@ def _report_differences(
         f" loses {count} of them",
         "Pass ids= that identify each sample in the full dataset, such as f'{video}/{clip}', and"
         " clear the outputs before each pass. An id based on the rank would count the sampler's"
-        " padding as extra samples. If samples really do repeat and only differ because of"
-        ' randomness or rounding, pass keep="first".',
+        " padding as extra samples. To keep multiple results per sample, include each"
+        ' result\'s number in its id. To discard all but the first, pass keep="first".',
     )
     if is_error:
         raise error

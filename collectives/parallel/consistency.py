@@ -100,8 +100,9 @@ def check_same_sample(
         operation,
         "the ranks that should be splitting one sample got different samples",
         f"{sampler} to every DataLoader. The sampler shuffles unless you give it shuffle=False, and"
-        " replicate= must list every axis whose ranks share a sample. If the dataset is random,"
-        " seed it identically on these ranks. Depending on your setup:\n"
+        " replicate= must list every axis whose ranks share a sample. Seed anything random by"
+        " data-parallel replica, so that the seed is the same on these ranks but differs across"
+        " replicas. Depending on your setup:\n"
         "- With a transformers Trainer or a subclass, create the Exchange with"
         f" HFTrainerAdapter(trainer, replicate={replicate!r}) instead.\n"
         "- In a custom training loop with accelerate, use HFTrainerAdapter(accelerator,"
@@ -114,11 +115,9 @@ def check_same_sample(
         " generator=torch.Generator().manual_seed(sampler.rank) to the DataLoader. Also remove"
         " workers=True from Lightning's seed_everything(), since it seeds each rank's workers"
         " differently.\n"
-        "- For random augmentations without workers, seed torch, NumPy and random identically on"
-        " these ranks.\n"
-        "- Sample any noise or timesteps from a torch.Generator that has the same seed on these"
-        " ranks. Create it once, not in every step. For a diffusers pipeline, pass it as"
-        " generator=.",
+        "- For random augmentations without workers, seed torch, NumPy and random by replica.\n"
+        "- Sample any noise or timesteps from a torch.Generator that's seeded by replica. Create"
+        " it once, not in every step. For a diffusers pipeline, pass it as generator=.",
         kind=ExchangeMismatch,
     )
 

@@ -98,8 +98,9 @@ class _GatherFromReplicas:
 
     def unsupported(self, problem: str) -> CollectivesError:
         hint = (
-            "Instead of using metric_sync_fn, set the metric's process_group= to the data-parallel"
-            " group."
+            "Don't use metric_sync_fn. If all of the metric's states are tensors, set its"
+            " process_group= to the data-parallel group. Otherwise, create it with"
+            " sync_on_compute=False, and update it with every data-parallel replica's samples."
         )
         return rank_error(self.exchange, "metric_sync_fn", problem, hint)
 

@@ -133,9 +133,11 @@ def _reject_if_memory_matters(func: Operator, x: ShardedTensor) -> None:
     is_collective = "c10d" in func.namespace
     if is_collective or func is aten.is_set_to.default:
         hint = (
-            "A sharded tensor already behaves like the full tensor, so you don't need a collective"
-            " to combine its shards. If it's a buffer that DDP is broadcasting, store it in a plain"
-            " attribute instead, which leaves it out of the state_dict."
+            "A sharded tensor already behaves like the full tensor. To combine it across"
+            " data-parallel replicas, run the collective on a copy from"
+            " collectives.parallel.full_tensor, over the data-parallel group only. If it's a buffer"
+            " that DDP is broadcasting, store it in a plain attribute instead, which leaves it out"
+            " of the state_dict."
         )
         raise unsupported(x, f"{func.overloadpacket} needs a plain tensor", hint)
 
