@@ -174,7 +174,7 @@ def shift_with_value(exchange: Exchange, x: Tensor, value: object = 1) -> Any:
 
 def halo_into_buffer(exchange: Exchange, x: Tensor, width: int = 1) -> Tensor:
     out = torch.empty(len(x) + 2 * width, *x.shape[1:], dtype=x.dtype, device=x.device)
-    exchange.halo_exchange(x.detach(), {0: 0}, width, out=out, mode="circular")
+    exchange.halo_exchange(x.detach(), {0: 0}, width, out=out)
     return out
 
 
@@ -858,7 +858,7 @@ def test_a_reentrant_checkpoint_on_one_rank_after_an_evaluation(name: str) -> No
     """The evaluation and the forward pass of such a checkpoint both run under ``no_grad``."""
 
     def program(adapter: Adapter) -> None:
-        ring = Exchange(Ring, adapter)
+        ring = Exchange(NON_PERIODIC_RING if name == "halo_exchange" else Ring, adapter)
 
         def call(x: Tensor) -> Any:
             return waited(ENTRIES[name].call(ring, 2 * x))

@@ -253,7 +253,7 @@ IRREGULAR: dict[Topology, dict[str, Operation]] = {
         ),
         "ring_pass": Operation(
             lambda e, x: total(x, [block for _, block in e.ring_pass(x)]),
-            lambda xs, r: total(xs[r], xs[r::-1]),
+            lambda xs, r: total(xs[r], [xs[r - hop] for hop in range(3)]),
             compiles=False,
         ),
     },
