@@ -8,7 +8,7 @@ unverified at a time, and its results are never exposed before it's verified.
 from __future__ import annotations
 
 import time
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NoReturn
 
 import torch
 
@@ -68,26 +68,22 @@ class AsyncRequest(Request):
 
     def resume(self, stage: Callable[[], None]) -> None:
         """Run the request's next stage. Time between stages doesn't count toward the timeout."""
-        progress = self._call.communicator.progress
         self.handshake.extend_deadline(time.monotonic() - self._paused_at)
-        try:
-            progress.busy_with = self.handshake.label
-            stage()
-        except BaseException as error:  # noqa: BLE001 - re-raised by fail
-            self._has_failed = True  # Make sure any later wait also raises an error.
-            self.fail(error)
-        finally:
-            progress.busy_with = None
+        self._call.communicator.run_stages(self.handshake.label, stage, fail=self.fail)
         self._paused_at = time.monotonic()
+
+    def fail(self, error: BaseException) -> NoReturn:
+        """Like ``Request.fail``, but make sure that any later wait also raises an error."""
+        self._has_failed = True
+        super().fail(error)
 
     def post(self) -> None:
         """Post the messages, without waiting for the peers' envelopes if possible."""
         super().post()
         if self.handshake.pending:
             communicator = self._call.communicator
-            # Let the watchdog know that all of this rank's payloads are posted, so none of them
-            # is waiting for an envelope.
-            communicator.progress.last_matched.update(self.handshake.label.sequence_numbers)
+            # All of this rank's payloads are posted, even though the envelopes haven't arrived.
+            communicator.sequence.record_matched(self.handshake.label)
             communicator.verify_later(self._verify_late)
 
     def _receive_envelopes(self) -> None:
@@ -101,7 +97,7 @@ class AsyncRequest(Request):
     def track(self) -> None:
         """Make sure the messages are completed before this rank exits, unless they use NCCL."""
         if not self._call.on_device_backend:
-            self._call.communicator.in_flight.add(self)
+            self._call.communicator.track(self)
 
     def wait(self) -> list[Tensor]:
         """Wait for the results: one tensor per receive, or ``None`` for a ``None`` gradient.
@@ -133,7 +129,7 @@ class AsyncRequest(Request):
         communicator = self._call.communicator
         with exchange_scope(self._call, "wait"):
             communicator.check_not_busy()
-            communicator.in_flight.discard(self)
+            communicator.untrack(self)
             if self.handshake.pending or self._has_failed:
                 communicator.verify_latest()  # Only the latest exchange can be unverified.
             buffers = [x.tensor for x in self._payloads.messages] if self._payloads else []
@@ -149,5 +145,5 @@ class AsyncRequest(Request):
         has_works = self._payloads is not None and self._payloads.works
         if has_works and not self._call.communicator.connection.is_closed:
             self._call.communicator.defer(self.wait)
-            # The garbage collector may have already removed us from the in_flight WeakSet.
+            # The garbage collector may have already cleared the communicator's weak reference.
             self.track()

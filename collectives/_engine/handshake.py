@@ -44,6 +44,7 @@ class Handshake:
         label: Identifies the exchange in error messages and links it to its backward exchange.
         started: When the exchange started, according to ``time.monotonic()``.
         timeout_start: The time that the timeout is measured from.
+        deadline: The time at which we stop waiting for a peer.
         pending: For each peer that hasn't replied yet, the route, key and bits of the envelope we
             sent it.
         received_bits: The bits from each peer whose envelope has been verified. After a native
@@ -57,55 +58,72 @@ class Handshake:
         self.is_async = is_async
         self.timeout = timeout
         self.started = self.timeout_start = time.monotonic()
+        self.deadline = self.timeout_start + timeout
         self.pending: dict[int, tuple[Route, bytes, int]] = {}
         self.received_bits: dict[int, int] = {}
+        self._activity = call.communicator.activity
+        self._sequence = call.communicator.sequence
+        # The label shares this dict, which is filled in as each envelope is sent.
+        self._numbers: dict[int, int] = {}
 
         if forward is None:
-            label = _label_forward(call, is_async=is_async)
-            self._position, self._step = encode_position(label.position)
+            self.label = self._label_forward()
+            self._position, self._step = encode_position(self.label.position)
             self._forward_numbers = call.communicator.step.backward_of  # Set by BackwardScope.
             self._pass_kind = _pass_kind_in_backward(call) if inside_backward() else NO_FORWARD
         else:
-            label = _label_backward(call, forward)
-            self._position, _ = encode_position(label.position)
+            self.label = self._label_backward(forward)
+            self._position, _ = encode_position(self.label.position)
             self._step = 0  # The step was already compared in the forward exchange.
             self._forward_numbers = forward.sequence_numbers
             self._pass_kind = NO_FORWARD
-        self.label = call.communicator.progress.latest = label
+        self._activity.start_exchange(self.label)
 
-    @property
-    def deadline(self) -> float:
-        """The ``time.monotonic()`` value at which we stop waiting for a peer."""
-        return self.timeout_start + self.timeout
+    def _label_forward(self) -> Label:
+        """Label a forward exchange with the next exchange number, the step and the call site."""
+        call = self._call
+        communicator = call.communicator
+        unjoined = communicator.order.has_unjoined
+        step = call.endpoint.read_step() + communicator.step.numbers
+        position = CallPosition(step, communicator.step.iteration, unjoined, is_async=self.is_async)
+        number = self._activity.num_exchanges + 1
+        return Label(number, call.description, find_call_site(), self._numbers, position)
+
+    def _label_backward(self, forward: Label) -> Label:
+        """Label a backward exchange with its forward exchange's number, step and call site."""
+        order = self._call.communicator.order
+        number, _, call_site, _, (step, iteration, _, _, was_async) = forward
+        position = CallPosition(
+            step, iteration, order.has_unjoined, number in order.retained_numbers, was_async
+        )
+        # Prefer the forward call site, since a device autograd thread's stack has no user code.
+        call_site = call_site or find_call_site()
+        return Label(number, self._call.description, call_site, self._numbers, position)
 
     def send(
         self, routes: Iterable[Route], bits: Mapping[int, int], inputs: Sequence[Tensor] = ()
     ) -> None:
         """Send each route's peer an envelope with its gradient ``bits`` and any inline inputs."""
         label = self.label
-        connection = self._call.communicator.connection
-        last_sent = connection.progress.last_sent
+        host = self._call.communicator.connection.host_transport
         for route in routes:
             peer = route.peer
-            if peer not in last_sent:
+            if peer not in self._sequence.last_sent:
                 self._connect(peer)
-            number = label.sequence_numbers[peer] = last_sent[peer] = last_sent.get(peer, 0) + 1
+            number = self._numbers[peer] = self._sequence.count_envelope(peer)
             key = make_key(self._forward_numbers.get(peer, self._pass_kind), number, self._step)
             header = route.header(key, label.number, self._position, bits[peer])
             inline = [inputs[i] for i in route.outgoing.inline]
-            connection.host_transport.send_envelope(
-                peer, header, inline, label, is_async=self.is_async
-            )
+            host.send_envelope(peer, header, inline, label, is_async=self.is_async)
             self.pending[peer] = route, key, bits[peer]
 
     def _connect(self, peer: int) -> None:
         """Connect to a peer. In large jobs, this happens lazily, just before the first envelope."""
-        connection = self._call.communicator.connection
-        # This wait doesn't depend on what the peer is doing. It has no sequence number, so the
-        # watchdog never counts it as part of a deadlock.
-        connection.progress.wait = Wait(self.label, time.monotonic(), peer, timeout=self.timeout)
-        connection.host_transport.connect(peer, self.deadline)
-        connection.progress.wait = None
+        # This wait doesn't depend on what the peer is doing. It has no sequence number, so it never
+        # counts as part of a deadlock.
+        self._activity.begin_wait(Wait(self.label, time.monotonic(), peer, timeout=self.timeout))
+        self._call.communicator.connection.host_transport.connect(peer, self.deadline)
+        self._activity.end_wait()
 
     def receive(self, results: Sequence[Tensor] = ()) -> None:
         """Wait for the pending envelopes, verify them, and copy inline tensors to ``results``.
@@ -121,15 +139,13 @@ class Handshake:
             self.begin_wait(peer)
             since = time.monotonic()
             envelope = host.receive_envelope(peer, self.deadline, label)
-            waited = time.monotonic() - since
-            call.statistics.waited_by_peer[connection.global_ranks[peer]] += waited
+            call.statistics.add_wait(connection.global_ranks[peer], time.monotonic() - since)
             self._accept(peer, envelope, results)
 
-        # The watchdog uses these sequence numbers to prove that a wait can never finish.
-        connection.progress.wait = None
-        connection.progress.last_matched.update(label.sequence_numbers)
+        self._activity.end_wait()
+        self._sequence.record_matched(label)
         if not call.is_backward:
-            call.endpoint.sequence_numbers.update(label.sequence_numbers)
+            call.endpoint.record_exchange(label)
 
     def receive_after_failure(self) -> None:
         """After a failure, verify any pending envelopes that the peers had already sent."""
@@ -157,11 +173,11 @@ class Handshake:
                 data.readinto(memory_of(results[j]))
 
     def begin_wait(self, peer: int, *, payload: bool = False) -> None:
-        """Record what this rank is blocked on, for the watchdog."""
-        number = self.label.sequence_numbers[peer]
+        """Record that this rank is about to wait for a peer's envelope or payload."""
+        number = self._numbers[peer]
         previous = self._call.endpoint.sequence_numbers.get(peer, 0)
-        self._call.communicator.progress.wait = Wait(
-            self.label, self.timeout_start, peer, number, payload, previous, self.timeout
+        self._activity.begin_wait(
+            Wait(self.label, self.timeout_start, peer, number, payload, previous, self.timeout)
         )
 
     def merge_bits(self, bits: int) -> None:
@@ -172,28 +188,7 @@ class Handshake:
     def extend_deadline(self, seconds: float) -> None:
         """Extend the timeout so that it only counts the time an async exchange spends blocked."""
         self.timeout_start += seconds
-
-
-def _label_forward(call: Call, *, is_async: bool) -> Label:
-    """Label a forward exchange with the next exchange number, the step and the call site."""
-    communicator = call.communicator
-    unjoined = communicator.order.has_unjoined
-    step = call.endpoint.read_step() + communicator.step.numbers
-    position = CallPosition(step, communicator.step.iteration, unjoined, is_async=is_async)
-    number = communicator.progress.count = communicator.progress.count + 1
-    # The sequence numbers start out empty and are filled in as each envelope is sent.
-    return Label(number, call.description, find_call_site(), {}, position)
-
-
-def _label_backward(call: Call, forward: Label) -> Label:
-    """Label a backward exchange with its forward exchange's number, step and call site."""
-    order = call.communicator.order
-    number, _, call_site, _, (step, iteration, _, _, was_async) = forward
-    position = CallPosition(
-        step, iteration, order.has_unjoined, number in order.retained_numbers, was_async
-    )
-    # Prefer the forward call site, since there's no user code on a device autograd thread's stack.
-    return Label(number, call.description, call_site or find_call_site(), {}, position)
+        self.deadline += seconds
 
 
 def _pass_kind_in_backward(call: Call) -> int:

@@ -98,7 +98,7 @@ class Payloads:
             if work.peer is not None:
                 self._handshake.begin_wait(work.peer, payload=True)
             work.wait(self._handshake.deadline)
-        self._call.communicator.progress.wait = None
+        self._call.communicator.activity.end_wait()
         self.works = []
         unpack_messages(self._call, self.messages, self._results)
 

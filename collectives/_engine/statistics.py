@@ -42,6 +42,10 @@ class Statistics:
             self.seconds += seconds
             self.waited += waited
 
+    def add_wait(self, global_rank: int, seconds: float) -> None:
+        """Count the time spent waiting for a peer to reach the same call."""
+        self.waited_by_peer[global_rank] += seconds
+
     def merge(self, other: Statistics, *, sign: int = 1) -> None:
         """Add the counters from ``other``, or subtract them if ``sign=-1``."""
         self.exchanges += sign * other.exchanges

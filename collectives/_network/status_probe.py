@@ -33,16 +33,16 @@ from .._runtime.timeouts import reply_timeout, start_daemon
 from .._utils import reporting
 from .._utils.call_site import locate_thread
 from ..errors import MalformedRecord
-from .progress import Cause, ExitReason, Status
+from .deadlock_detector import poll_interval
+from .status import Cause, ExitReason, Status
 from .transports.links import MAX_EXIT_MESSAGE_BYTES, MAX_STATUS_MESSAGE_BYTES
-from .watchdog import poll_interval
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from .progress import Progress, Wait
+    from .deadlock_detector import DeadlockDetector
+    from .progress import Activity, Wait
     from .transports.host import HostTransport
-    from .watchdog import Watchdog
 
 _log = logging.getLogger("collectives")
 
@@ -139,8 +139,8 @@ class StatusProbe:
 
     Args:
         host: The host transport. No peers can be probed until it's open.
-        progress: This rank's progress.
-        watchdog: Provides information from the store.
+        activity: What this rank is doing.
+        detector: Provides information from the store.
         on_failure: Called by :meth:`poll` with a cause received from a peer, to interrupt this
             rank's wait.
     """
@@ -148,14 +148,14 @@ class StatusProbe:
     def __init__(
         self,
         host: HostTransport,
-        progress: Progress,
-        watchdog: Watchdog,
+        activity: Activity,
+        detector: DeadlockDetector,
         on_failure: Callable[[Cause], None],
     ) -> None:
         self._rank = host.rank
         self._host = host
-        self._progress = progress
-        self._watchdog = watchdog
+        self._activity = activity
+        self._detector = detector
         self._on_failure = on_failure
         self._lock = host.links.lock
         self._pending_probes: dict[int, float] = {}  # Peer -> when we sent the probe.
@@ -193,11 +193,12 @@ class StatusProbe:
     def poll(self, now: float) -> None:
         """Reply to probes and, if this rank has stalled, probe the peer that it's waiting for."""
         cause = self.received_cause()
-        wait = self._progress.wait
+        wait = self._activity.wait
         straggler = self._process_probes(wait, now)
         self._straggler = straggler
-        self._progress.broken_link = None if straggler is None else straggler.broken_link
-        if self._progress.broken_link is None:
+        broken_link = None if straggler is None else straggler.broken_link
+        self._detector.record_broken_link(broken_link)
+        if broken_link is None:
             self._last_reachable = now
         if wait is None:
             return
@@ -206,7 +207,7 @@ class StatusProbe:
         # this rank needs.
         has_stalled = now - wait.since > stall_seconds()
         if cause is not None and has_stalled:
-            if self._progress.wait is wait:
+            if self._activity.wait is wait:
                 self._on_failure(cause)
         elif straggler is not None:
             self._warn(wait, straggler, now)
@@ -223,8 +224,8 @@ class StatusProbe:
             probe_delay = min(probe_delay_seconds(), wait.timeout / 4)
             waited = now - wait.since
             if waited > probe_delay:
-                # Other peers' streams may be blocked on us, so probe them to wake their watchdogs.
-                for peer in (wait.peer, *self._progress.blocked_peers(wait)):
+                # Other peers' streams may be blocked on us, so probe them to wake their detectors.
+                for peer in (wait.peer, *self._activity.blocked_peers(wait)):
                     self._send_probe(peer, wait, now)
             return self._find_straggler(wait, now)
 
@@ -244,7 +245,7 @@ class StatusProbe:
     def _receive_status_messages(self, wait: Wait | None, now: float) -> None:
         for peer, data in self._host.links.receive_status_messages():
             if data == _PROBE:
-                self._watchdog.record_probe()
+                self._detector.record_probe()
                 self._send_reply(peer, wait, now)
             elif peer in self._pending_probes:
                 self._record_reply(peer, data, now)
@@ -267,7 +268,7 @@ class StatusProbe:
 
     def _describe_self(self, wait: Wait | None, now: float) -> Straggler:
         """Build the reply to a probe: the straggler that's blocking us, or else this rank."""
-        status = self._progress.status(wait)
+        status = self._activity.status(wait)
         local = Straggler.from_status(self._rank, status)
         if local.state == "exited":
             return local
@@ -287,7 +288,7 @@ class StatusProbe:
 
     def _add_location(self, local: Straggler) -> Straggler:
         """Add the current code location of the user's thread to this rank's description."""
-        thread = self._progress.thread
+        thread = self._activity.thread
         location = "" if thread is None else locate_thread(thread)
         if not location:
             return local
@@ -315,7 +316,7 @@ class StatusProbe:
         """Return how many seconds ``peer`` has to reply before it's considered overdue."""
         samples = self._round_trips.get(peer, [])
         if len(samples) < 2:  # Don't trust a single sample, which may have been delayed.
-            return reply_timeout(self._watchdog.health.round_trip)
+            return reply_timeout(self._detector.health.round_trip)
         return reply_timeout(samples[0])
 
     def _failure_delay(self, peer: int) -> float:
@@ -354,11 +355,11 @@ class StatusProbe:
         text = f"rank {self._rank} cannot reach rank {peer}"
         # If the peer reported this link as broken in the store, it must still be running.
         this_link = [(self._rank, peer), (peer, self._rank)]
-        if self._watchdog.peer_status(wait).broken_link in this_link:
+        if self._detector.peer_status(wait).broken_link in this_link:
             text += ", although both are running, so the network between them is down or congested"
         else:
             text += f", which has not responded for {seconds:.0f} s"
-            if self._watchdog.health.is_unresponsive:
+            if self._detector.health.is_unresponsive:
                 text += ", and neither has the store"
         # If a peer on this node had died, its sockets would have closed.
         is_lost = not self._host.is_on_this_node(peer)
@@ -384,7 +385,7 @@ class StatusProbe:
     def _log_wait_unless_others_have(self, wait: Wait, straggler: Straggler, waited: float) -> None:
         """Log a long wait, unless enough other ranks have already logged a similar one."""
         magnitude = int(math.log10(max(waited, 1)))
-        count = self._watchdog.count_warning(f"{straggler.state}/{magnitude}")
+        count = self._detector.count_warning(f"{straggler.state}/{magnitude}")
         if count is None:  # The store is unavailable, so only the straggler's direct peers warn.
             is_chosen = straggler.rank == wait.peer
         else:
@@ -422,9 +423,9 @@ class StatusProbe:
         reason = self.exit_reason(error.peer)
         if error.peer not in self._host.links:
             # The peer exited before we connected, so only the store can tell us why.
-            reason = self._watchdog.read_exit_reason(error.peer)
+            reason = self._detector.read_exit_reason(error.peer)
         if reason:
-            status = self._progress.status(wait)._replace(peer=error.peer)
+            status = self._activity.status(wait)._replace(peer=error.peer)
             return Cause("PeerLost", self._rank, status.describe_exited_peer(self._rank, reason))
         text = f"rank {error.peer} exited or closed its connection. Check its logs."
         return Cause("PeerLost", self._rank, text, is_rank_lost=True)
@@ -476,7 +477,7 @@ class StatusProbe:
         Only the first call has an effect.
         """
         if cause is None:
-            exit_message = encode(ExitMessage(cause=None, exit_reason=self._progress.exit_reason))
+            exit_message = encode(ExitMessage(cause=None, exit_reason=self._activity.exit_reason))
         else:
             exit_message = _encode_cause(cause)
         self._host.links.send_exit_messages(exit_message)

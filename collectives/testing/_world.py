@@ -455,7 +455,7 @@ class SimulatedTransport:
 class SimulatedWork:
     """A handle to one simulated exchange's messages."""
 
-    peer = None  # Simulations have no watchdog that would need this.
+    peer = None  # Simulations have no deadlock detector that would need this.
 
     def __init__(self, world: World, rank: int, messages: Sequence[_PostedMessage]) -> None:
         self._world = world

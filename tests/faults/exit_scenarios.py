@@ -160,7 +160,7 @@ class ExitScenario:
         if self.is_very_late:
             worker.wait_for(*(f"{rank} exited" for rank in range(SIZE) if rank != self.late))
         else:
-            time.sleep(2 * STALL)  # The watchdogs of the other ranks begin to use the store.
+            time.sleep(2 * STALL)  # The detectors of the other ranks begin to use the store.
 
     def _exit(self) -> None:
         match self.way:

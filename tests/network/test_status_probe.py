@@ -12,10 +12,11 @@ from typing import Any
 import pytest
 
 from collectives._network import status_probe
-from collectives._network.progress import Cause, Progress, Status, Wait
+from collectives._network.deadlock_detector import DeadlockDetector
+from collectives._network.progress import Activity, SequenceNumbers, Wait
+from collectives._network.status import Cause, Status
 from collectives._network.status_probe import StatusProbe, Straggler
 from collectives._network.transports.links import MAX_EXIT_MESSAGE_BYTES, MAX_STATUS_MESSAGE_BYTES
-from collectives._network.watchdog import Watchdog
 from collectives._protocol.description import CallPosition, Description, Label
 from collectives._protocol.records import encode
 from collectives._runtime.store import single_process_store
@@ -72,7 +73,7 @@ class FakeLinks:
 
 
 class Job:
-    """Ranks whose status probes and watchdogs take turns."""
+    """Ranks whose status probes and detectors take turns."""
 
     def __init__(self, size: int, round_trip: float = 0.0) -> None:
         self.now = 1000.0
@@ -84,41 +85,44 @@ class Job:
         self.lost: set[int] = set()
         self.causes: dict[int, Cause] = {}
         self.store = single_process_store()
-        self.progress = [Progress(has_streams=True) for _ in range(size)]
+        self.activities = [Activity(has_streams=True) for _ in range(size)]
+        self.sequences = [SequenceNumbers() for _ in range(size)]
         self.links = [FakeLinks(self, rank) for rank in range(size)]
-        self.watchdogs = []
+        self.detectors = []
         self.probes = []
-        for rank, progress in enumerate(self.progress):
+        for rank, activity in enumerate(self.activities):
             fail = partial(self.causes.__setitem__, rank)
-            watchdog = Watchdog(rank, size, progress, self.store, fail)
+            detector = DeadlockDetector(
+                rank, size, activity, self.sequences[rank], self.store, fail
+            )
             host: Any = SimpleNamespace(
                 rank=rank,
                 size=size,
                 links=self.links[rank],
                 is_on_this_node=lambda _: self.is_single_node,
             )
-            self.watchdogs.append(watchdog)
-            self.probes.append(StatusProbe(host, progress, watchdog, fail))
-            progress.latest = Label(1, Description("shift"), "train.py:1", {})
+            self.detectors.append(detector)
+            self.probes.append(StatusProbe(host, activity, detector, fail))
+            activity.latest = Label(1, Description("shift"), "train.py:1", {})
 
     def block(self, rank: int, peer: int, **fields: Any) -> None:
         """Make ``rank`` wait for ``peer``'s envelope after ``peer`` has received ``rank``'s."""
         label = Label(2, Description("shift"), "train.py:2", {peer: 1})
-        progress = self.progress[rank]
-        progress.last_sent[peer] = 1
-        progress.latest = label
-        progress.wait = Wait(label, self.now, peer, 1, **{"timeout": 1800, **fields})
+        activity = self.activities[rank]
+        self.sequences[rank].last_sent[peer] = 1
+        activity.latest = label
+        activity.wait = Wait(label, self.now, peer, 1, **{"timeout": 1800, **fields})
 
     def run(self, seconds: float) -> None:
         for _ in range(round(seconds / TICK)):
             self.now += TICK
-            for rank in range(len(self.progress)):
+            for rank in range(len(self.activities)):
                 if rank not in self.lost:
                     self.probes[rank].poll(self.now)
-                    self.watchdogs[rank].poll(self.now)
+                    self.detectors[rank].poll(self.now)
 
     def straggler(self, rank: int) -> Straggler:
-        wait = self.progress[rank].wait
+        wait = self.activities[rank].wait
         assert wait is not None
         straggler = self.probes[rank]._find_straggler(wait, self.now)
         assert straggler is not None
@@ -187,7 +191,7 @@ def test_broken_link_is_distinguished_from_a_lost_node() -> None:
 def test_peer_that_ignores_a_connection_request_is_called_unreachable() -> None:
     job = Job(3)
     job.block(0, 1)
-    job.progress[1].wait = Wait(job.progress[0].wait.label, job.now, peer=2)  # type: ignore[union-attr]
+    job.activities[1].wait = Wait(job.activities[0].wait.label, job.now, peer=2)  # type: ignore[union-attr]
     job.lost.add(2)
     job.run(3)
     assert job.straggler(0).text.startswith("rank 1 cannot reach rank 2")
@@ -213,10 +217,10 @@ def test_without_the_store_the_ranks_next_to_the_straggler_warn(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     job = chain(8)
-    for watchdog in job.watchdogs:
-        watchdog.stop()
-        watchdog.health.close()
-        watchdog.poll = lambda _: None  # type: ignore[method-assign, assignment]
+    for detector in job.detectors:
+        detector.stop()
+        detector.health.close()
+        detector.poll = lambda _: None  # type: ignore[method-assign, assignment]
     job.run(11)
     join_warning_threads()
     (message,) = caplog.messages
@@ -252,7 +256,7 @@ def test_blocked_signal_handler_is_named_before_the_usual_warning(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     job = chain(3)
-    job.progress[2].signal = ("SIGTERM", 0)
+    job.activities[2].record_signal("SIGTERM")
     with caplog.at_level(logging.WARNING, "collectives"):
         job.run(2)
     assert len(caplog.messages) == 2
@@ -261,14 +265,14 @@ def test_blocked_signal_handler_is_named_before_the_usual_warning(
 
 def test_handler_that_has_returned_does_not_shift_the_blame() -> None:
     job = chain(3)
-    job.progress[1].signal = ("SIGUSR1", 0)
+    job.activities[1].record_signal("SIGUSR1")
     job.run(5)
     assert job.straggler(0)[:2] == ("elsewhere", 2)
 
 
 def test_handler_that_blocks_inside_a_wait_that_is_over_is_named() -> None:
     job = chain(2)
-    job.progress[0].signal = ("SIGTERM", 0)
+    job.activities[0].record_signal("SIGTERM")
     job.run(3)
     job.block(1, 0)
     job.run(3)
@@ -279,7 +283,7 @@ def test_one_late_reply_is_not_mistaken_for_the_round_trip() -> None:
     job = chain(2)
     job.lost.add(1)
     job.run(8)
-    job.progress[0].wait = None
+    job.activities[0].end_wait()
     job.lost.clear()
     job.run(1)
     job.block(0, 1)
@@ -304,7 +308,7 @@ def test_rank_that_is_slow_again_and_again_is_logged_once(caplog: pytest.LogCapt
     for _ in range(4):
         job.block(1, 0)
         job.run(15)
-        job.progress[1].wait = None
+        job.activities[1].end_wait()
         job.run(1)
     (message,) = caplog.messages
     assert message.startswith("rank 0 ")
@@ -346,7 +350,7 @@ def test_exit_message_fails_only_a_rank_that_has_stalled() -> None:
 def test_long_texts_are_cut_to_fit() -> None:
     job = chain(2)
     text = '键"\n' * 10_000
-    job.progress[1].latest = long_label(text)
+    job.activities[1].latest = long_label(text)
     job.run(2)
     assert job.straggler(0).state == "elsewhere"
     job.probes[1].send_exit_message(Cause("ExchangeMismatch", 1, text, (2**31, 2**31)))
@@ -370,16 +374,16 @@ WATCHDOG_KEYS = {
 
 
 def stall_with(key: str, value: bytes) -> Job:
-    """Let rank 0 read every key of the watchdog, one of which has this value."""
+    """Let rank 0 read every key of the detector, one of which has this value."""
     job = Job(3)
     job.lost.update([1, 2])
-    job.progress[0].closed.append({})
+    job.activities[0].record_close({})
     for other, record in WATCHDOG_KEYS.items():
         if other != "cause":
             job.store.set(other, encode(record).decode())
     job.store.set(key, value)  # type: ignore[arg-type]  # It also takes bytes.
     job.run(0.3)
-    job.watchdogs[0].record_probe()
+    job.detectors[0].record_probe()
     job.run(1.2)
     job.block(0, 1)
     job.run(1.2)
@@ -387,7 +391,7 @@ def stall_with(key: str, value: bytes) -> Job:
 
 
 @pytest.mark.parametrize("key", WATCHDOG_KEYS)
-def test_garbage_under_a_key_of_the_watchdog_is_reported_once_and_fails_nothing(
+def test_garbage_under_a_key_of_the_detector_is_reported_once_and_fails_nothing(
     key: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     for garbage in (b"x", b"\xff", b"null"):

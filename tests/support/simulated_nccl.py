@@ -34,7 +34,7 @@ def use_simulated_nccl(exchange: Exchange, *, moves_data: bool = True) -> None:
 
 def sent_envelopes(exchange: Exchange) -> Counter[int]:
     """Return how many envelopes this rank has sent to each peer so far."""
-    return Counter(exchange._endpoint.communicator.progress.last_sent)
+    return Counter(exchange._endpoint.communicator.sequence.last_sent)
 
 
 def _all_to_all(

@@ -40,7 +40,6 @@ from .communicate import (
     validate_call,
 )
 from .dry_run import is_dry_run
-from .skipped import WATCHED_RUNS, warn_if_skipped
 from .token import (
     ChainPosition,
     apply_ordered,
@@ -56,7 +55,7 @@ if TYPE_CHECKING:
     from ..call import Call
     from ..endpoint import Endpoint
     from ..gradient_flow import GradientFlow, RequiresGradFlags
-    from ..order import Recordable
+    from ..order import Chain
 
 
 def start_communicate(
@@ -108,7 +107,6 @@ def _start_recorded(
 ) -> Callable[[], Sequence[Tensor]]:
     """Start an exchange. If it needs a backward, the wait adds it to the autograd graph."""
     communicator = call.communicator
-    is_chained = call.endpoint.settings.is_chained
     if not grad_flags.has_sends:
         allow_backward(call)
     # Use no_grad rather than detach(). The engine has to see the original inputs to decide whether
@@ -116,7 +114,7 @@ def _start_recorded(
     with torch.no_grad():
         request = async_request.start(call, tensors, fill=fill, bits=grad_flags.bits)
     started = _StartedExchange(call, grad_flags, request, tensors)
-    inputs = prepare_inputs(communicator, tensors)[0] if is_chained else tensors
+    inputs = prepare_inputs(communicator, tensors)[0] if call.is_chained else tensors
     start_output = _Start.apply(started, *inputs)  # type: ignore[no-untyped-call]
     # If the exchange starts inside an activation checkpoint, all ranks have to start it again
     # during recomputation, even if they wait for it outside the checkpoint.
@@ -145,10 +143,9 @@ def _start_recorded(
         # sum), so the backward exchange should only run if a loss depends on that result.
         is_late = unwaited.is_joined and call.plan.collective
         start = prepare_inputs(communicator, [start_output])[0] if is_late else [start_output]
-        is_on_chain = is_chained and not is_late
+        is_on_chain = call.is_chained and not is_late
         outputs = apply_ordered(_Wait, communicator, state, start, is_chained=is_on_chain)
-        if communicator.order.watched_runs[started.label.call_site] < WATCHED_RUNS:
-            warn_if_skipped(call, started.label, tensors, flow.receives)
+        communicator.skipped_backward.watch(started.label, call.plan, tensors, flow.receives)
         return outputs[: len(results)]
 
     return wait
@@ -251,26 +248,21 @@ class _Unwaited:
         self.is_joined = False
         self.call = call = started.call
         self._started = started
-        self._others: dict[int, Recordable] = {}
+        self._chain: Chain | None = None
         # We can only add a stand-in node if the exchange uses envelopes. Without them, we couldn't
         # tell a None gradient from a lost one.
-        if call.endpoint.settings.is_chained and call.has_envelopes and not inside_backward():
-            self._others = call.communicator.order.open_chain().unwaited
-            # The previous exchange has been verified by now. If it turned out to have no backward,
-            # join can ignore it.
-            previous = next(reversed(self._others.values()), None)
-            if previous is not None:
-                previous.cancel_if_no_grad()
-            self._others[started.label.number] = self
+        if call.is_chained and call.has_envelopes and not inside_backward():
+            self._chain = call.communicator.order.open_chain()
+            self._chain.add_unwaited(started.label.number, self)
 
     def cancel(self) -> None:
         """Stop the next ``join`` from adding a stand-in node for this exchange."""
-        self._others.pop(self._started.label.number, None)
+        if self._chain is not None:
+            self._chain.remove_unwaited(self._started.label.number)
 
-    def cancel_if_no_grad(self) -> None:
-        """Call :meth:`cancel` if the exchange has no backward."""
-        if self._started.flow().is_no_grad:
-            self.cancel()
+    def has_backward(self) -> bool:
+        """Return whether any of the exchange's transfers has a gradient."""
+        return not self._started.flow().is_no_grad
 
     def record(self) -> None:
         """Add the stand-in autograd node to the token chain."""

@@ -19,11 +19,6 @@ if TYPE_CHECKING:
     from ..call import Call
 
 
-def share_among_ties(gradient: Tensor | None, matches: Tensor, counts: Tensor) -> Tensor | None:
-    """Return this rank's share of the gradient for a max or min. See ``Plan.has_ties``."""
-    return None if gradient is None else gradient / counts * matches
-
-
 def to_dense(gradient: Tensor | None) -> Tensor | None:
     """Make a sparse gradient dense, and return any other gradient unchanged."""
     if gradient is None or gradient.layout is torch.strided:

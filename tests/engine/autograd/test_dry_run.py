@@ -55,7 +55,7 @@ def check_shapes(exchange: Exchange, operation: Operation, mode: Mode) -> None:
 def check_untouched(exchange: Exchange) -> None:
     communicator = exchange._endpoint.communicator
     assert not any(exchange.stats().values())
-    assert communicator.progress.count == 0
+    assert communicator.activity.num_exchanges == 0
     assert communicator.order.join() is None
     assert type(communicator.order.root_token) is Tensor
     assert exchange.device.type == "cpu"

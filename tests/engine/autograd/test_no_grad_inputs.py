@@ -38,7 +38,7 @@ def check_no_grad_tensors_have_no_backward(adapter: Adapter) -> None:
     assert not any(y.requires_grad for y in results)
     for _ in range(100):
         ring.shift(x, async_op=True)  # Nobody waits for these.
-    envelopes = ring._endpoint.communicator.progress.last_sent
+    envelopes = ring._endpoint.communicator.sequence.last_sent
     before = dict(envelopes)
     ring.join(x.sum()).backward()
     assert envelopes == before

@@ -177,8 +177,8 @@ def test_mismatch_is_detected_on_a_new_pair(rank: int) -> None:
 def test_rank_that_has_failed_tells_a_peer_that_connects_later(rank: int) -> None:
     ring = started_ring()
     connection = ring._endpoint.communicator.connection
-    assert connection._watchdog is not None
-    connection._watchdog.health.close()  # Rule out the store and the other ranks as sources.
+    assert connection._detector is not None
+    connection._detector.health.close()  # Rule out the store and the other ranks as sources.
     mock.patch.object(Links, "forward_cause").start()
     dist.barrier()
     if rank == 2:

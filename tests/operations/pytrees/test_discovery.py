@@ -524,7 +524,7 @@ def test_two_autograd_threads_take_turns(rank: int) -> None:
     store = dist.distributed_c10d._get_default_store()
 
     def wait_for_the_device_thread(_: object) -> None:
-        while exchange._endpoint.communicator.progress.busy_with is None:
+        while exchange._endpoint.communicator.busy_with is None:
             time.sleep(0.01)
         store.set("overlapping", "")
 

@@ -18,16 +18,17 @@ from __future__ import annotations
 
 import warnings
 import weakref
+from collections import Counter
 from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any
 
 from torch import Tensor
 from torch.utils.hooks import unserializable_hook
 
-from ..._protocol.diagnosis import USE_GRAD
-from ..._utils.autograd_graph import walk
-from ..._utils.reporting import at_rank
-from ..._utils.torch_internals import (
+from .._protocol.diagnosis import USE_GRAD
+from .._utils.autograd_graph import walk
+from .._utils.reporting import at_rank
+from .._utils.torch_internals import (
     backward_has_inputs,
     forward_ad_active,
     inside_backward,
@@ -37,50 +38,67 @@ from ..._utils.torch_internals import (
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from ..._protocol.description import Label
-    from ..call import Call
+    from .._protocol.description import Label
+    from .._protocol.plan import Plan
+    from .._utils.reporting import Ranked
+    from .order import BackwardOrder
 
 # We only check whether backward skips an exchange for the first few exchanges at each call site. We
 # count per line of user code rather than per Call, because the shapes may never repeat.
-WATCHED_RUNS = 8
+_WATCHED_RUNS = 8
 
 
-def warn_if_skipped(
-    call: Call, label: Label, tensors: Sequence[Any], receives: Sequence[int]
-) -> None:
-    """Add hooks to an exchange's inputs that warn if a backward pass skips the exchange.
+class SkippedBackwardWarning:
+    """Watches the first few exchanges at each call site, and warns at most once."""
 
-    ``receives`` contains the indices of the results whose gradients will be sent back.
-    """
-    order = call.communicator.order
-    if inside_backward() or forward_ad_active() or order.find_chain(label.number) is None:
-        return
-    node: Any = order.token.grad_fn
-    order.watched_runs[label.call_site] += 1
-    sources = {call.plan.receives[j].peer for j in receives}
-    is_symmetric = call.plan.native and call.plan.native.name != "broadcast"
-    if is_symmetric or not sources.issubset([None, call.communicator.rank]):
-        return
+    def __init__(self, where: Ranked, order: BackwardOrder) -> None:
+        self._where = where
+        self._order = order
+        self._watched_runs: Counter[object] = Counter()  # Keyed by call site.
+        self._has_warned = False
 
-    @unserializable_hook  # type: ignore[untyped-decorator]
-    def warn(_: Tensor) -> None:
+    def watch(
+        self, label: Label, plan: Plan, tensors: Sequence[Any], receives: Sequence[int]
+    ) -> None:
+        """Add hooks to the latest exchange's inputs that warn if a backward pass skips it.
+
+        ``receives`` contains the indices of the results whose gradients will be sent back.
+        """
+        if self._watched_runs[label.call_site] >= _WATCHED_RUNS:
+            return
+        if not self._order.find_chain(label.number) or inside_backward() or forward_ad_active():
+            return
+        self._watched_runs[label.call_site] += 1
+        not_peers = {None, self._where.rank}
+        sources = {plan.receives[j].peer for j in receives}
+        is_symmetric = plan.native and plan.native.name != "broadcast"
+        if is_symmetric or sources - not_peers:
+            return
+
+        @unserializable_hook  # type: ignore[untyped-decorator]
+        def hook(_: Tensor) -> None:
+            self._warn_if_skipped(label)
+
+        sends = zip(plan.sends, tensors, strict=True)
+        sent = [x for send, x in sends if plan.native or send.peer not in not_peers]
+        hooks = ExitStack()
+        for leaf in _input_leaves(sent):
+            hooks.callback(leaf.register_hook(hook).remove)
+        # Remove the hooks as soon as the exchange's backward runs or its graph is freed.
+        node: Any = self._order.token.grad_fn
+        node.register_prehook(weakref.finalize(node, hooks.close))
+
+    def _warn_if_skipped(self, label: Label) -> None:
         # Don't warn if join() has been called since the exchange ran. The exchange then belongs to
         # the joined loss, so even exchange.grad() would skip it.
-        if backward_has_inputs() and order.find_chain(label.number) and not order.has_warned:
-            order.has_warned = True
+        if backward_has_inputs() and self._order.find_chain(label.number) and not self._has_warned:
+            self._has_warned = True
             warnings.warn(
                 "an input's gradient may be missing other ranks' contributions, because autograd"
-                f" skipped {label} {at_rank(call.communicator)}. {USE_GRAD} If you only want the"
+                f" skipped {label} {at_rank(self._where)}. {USE_GRAD} If you only want the"
                 " local gradient, compute it before the exchange.",
                 stacklevel=1,
             )
-
-    sent = [tensors[i] for i in call.routing.remote_sends]
-    hooks = ExitStack()
-    for leaf in _input_leaves(sent):
-        hooks.callback(leaf.register_hook(warn).remove)
-    # Remove the hooks as soon as the exchange's backward runs or its graph is freed.
-    node.register_prehook(weakref.finalize(node, hooks.close))
 
 
 def _input_leaves(tensors: Sequence[Tensor]) -> list[Any]:

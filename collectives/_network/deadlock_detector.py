@@ -1,6 +1,6 @@
 """Detects stalled exchanges that can never complete, and shares the first cause of a failure.
 
-When two ranks are talking to each other, their envelopes reveal any mismatch. The watchdog covers
+When two ranks are talking to each other, their envelopes reveal any mismatch. This module covers
 the remaining case: a rank is waiting for an envelope that will never be sent, because its peer
 exited, closed the Exchange, or is stuck in a cycle of waiting ranks. Only the peer can tell whether
 it's just running late, so the waiting rank checks with it through these store keys:
@@ -24,7 +24,7 @@ For example, suppose that ranks 0 and 1 are waiting for each other:
 A rank that isn't waiting may just be in the middle of a long step, so it doesn't touch the store
 until it exits or receives a status probe from a peer.
 
-None of the watchdog's conclusions depend on how long a response takes. Its own thread may block on
+None of the detector's conclusions depend on how long a response takes. Its own thread may block on
 the store indefinitely, so other threads must only access the store through ``StoreHealth.attempt``.
 """
 
@@ -50,7 +50,7 @@ from .._runtime.settings import stall_seconds
 from .._runtime.timeouts import reply_timeout, start_daemon
 from .._utils.reporting import RankAndSize, at_rank
 from ..errors import MalformedRecord
-from .progress import Cause, ExitReason, PublishedStatus, Status
+from .status import Cause, ExitReason, PublishedStatus, Status
 from .store_health import StoreHealth
 
 if TYPE_CHECKING:
@@ -58,7 +58,7 @@ if TYPE_CHECKING:
 
     from torch.distributed import Store  # type: ignore[attr-defined]  # not in __all__
 
-    from .progress import Progress, Wait
+    from .progress import Activity, SequenceNumbers, Wait
 
 T = TypeVar("T")
 
@@ -92,13 +92,14 @@ class _PendingSender(NamedTuple):
     sequence_number: int
 
 
-class Watchdog:
-    """Monitors one connection's exchanges.
+class DeadlockDetector:
+    """Proves that one of a connection's waits can never finish. ``StatusProbe`` finds dead peers.
 
     Args:
         rank: This process's rank.
         size: The number of ranks.
-        progress: This rank's progress.
+        activity: What this rank is doing.
+        sequence: The messages that this rank has sent.
         store: A store reserved for this connection.
         on_failure: Called by :meth:`poll` with the cause, to interrupt this rank's wait.
         health: Tracks whether the store is responding.
@@ -108,7 +109,8 @@ class Watchdog:
         self,
         rank: int,
         size: int,
-        progress: Progress,
+        activity: Activity,
+        sequence: SequenceNumbers,
         store: Store,
         on_failure: Callable[[Cause], None],
         health: StoreHealth | None = None,
@@ -116,13 +118,15 @@ class Watchdog:
         self.health = health or StoreHealth()
         self._rank = rank
         self._size = size
-        self._progress = progress
+        self._activity = activity
+        self._sequence = sequence
         self._store = store
         self._on_failure = on_failure
         self._published = Status()
         self._publish_lock = threading.Lock()
-        self._activity: object = None  # The exchange and wait seen at the last poll.
-        self._was_probed = False  # Whether a peer has probed this rank since _activity changed.
+        self._last_seen: object = None  # The exchange and wait seen at the last poll.
+        self._was_probed = False  # Whether a peer has probed this rank since _last_seen changed.
+        self._broken_link: tuple[int, int] | None = None
         self._unchanged_since = 0.0
         self._next_poll = 0.0
         self._peer_status: tuple[Wait | None, Status] = None, Status()
@@ -143,7 +147,7 @@ class Watchdog:
                 with suppress(RuntimeError, ValueError):  # Without the store, timeouts still apply.
                     self.poll(time.monotonic())
 
-        start_daemon(watch, "collectives-watchdog")
+        start_daemon(watch, "collectives-deadlock-detector")
 
     def stop(self) -> None:
         """Tell the polling thread to exit as soon as its current store request returns."""
@@ -155,6 +159,10 @@ class Watchdog:
         """Record a status probe from a stalled peer, which turns on deadlock detection here."""
         self._was_probed = True
 
+    def record_broken_link(self, link: tuple[int, int] | None) -> None:
+        """Record the broken link that this rank is stuck behind, if any, for its next status."""
+        self._broken_link = link
+
     def share(self, cause: Cause) -> Cause:
         """Publish a cause unless another rank already did, and return whichever came first."""
         published = self.health.attempt(partial(self._set_cause, cause))
@@ -163,7 +171,7 @@ class Watchdog:
     def announce_exit(self) -> None:
         """Announce that this rank is done with exchanges. Only ranks waiting for it will fail."""
         if not self._published.exit_reason:
-            status = self._progress.status(wait=None)
+            status = self._activity.status(wait=None)
             self.health.attempt(partial(self._publish, status))
 
     def wait_for_readers(self) -> None:
@@ -201,23 +209,23 @@ class Watchdog:
         """
         return self.health.attempt(partial(self._add, f"warned/{kind}", 1))
 
-    # ---- the watchdog thread ---------------------------------------------------------------------
+    # ---- the detector's thread -------------------------------------------------------------------
 
     def poll(self, now: float) -> None:
         """Check this rank's progress once. Avoids the store while exchanges keep completing."""
-        wait = self._progress.wait
-        activity = (self._progress.latest, wait)
-        if activity != self._activity:
-            self._activity = activity
+        wait = self._activity.wait  # Read this before any sequence number (see progress.py).
+        seen = (self._activity.latest, wait)
+        if seen != self._last_seen:
+            self._last_seen = seen
             self._was_probed = False
             self._unchanged_since = now if wait is None else wait.since
             self._next_poll = 0.0
 
         elapsed = now - self._unchanged_since
-        is_working = wait is None and not self._was_probed and not self._progress.exit_reason
+        is_working = wait is None and not self._was_probed and not self._activity.exit_reason
         if is_working or elapsed < stall_seconds():
             if self._published.peer is not None:  # The store still shows a wait that's finished.
-                self._publish(self._progress.status(wait=None))
+                self._publish(self._activity.status(wait=None))
             return
         if now < self._next_poll:
             return
@@ -225,14 +233,16 @@ class Watchdog:
 
         cause = self._find_cause(wait)
         # The wait may have ended while this thread was using the store.
-        if cause is not None and self._progress.wait is wait:
+        if cause is not None and self._activity.wait is wait:
             first_cause = self._set_cause(cause)
             self._on_failure(first_cause)
 
     def _find_cause(self, wait: Wait | None) -> Cause | None:
         """Publish this stalled rank's status, and return a cause if the group has to fail."""
-        status = self._progress.status(wait)
-        if self._progress.has_streams:
+        status = self._activity.status(wait)
+        if wait is not None:
+            status = status._replace(broken_link=self._broken_link)
+        if self._activity.has_streams:
             status = self._track_streams(status, wait)
         if status.peer is not None:
             status = self._confirm_cycle(status)
@@ -258,11 +268,7 @@ class Watchdog:
         waiter = self._get_status(rank)
         if waiter.peer != self._rank:
             return None
-        if waiter.payload:
-            last_sent = self._progress.last_matched.get(rank, 0)
-        else:
-            last_sent = self._progress.last_sent.get(rank, 0)
-        if last_sent >= waiter.sequence_number:
+        if self._sequence.has_sent(rank, waiter.sequence_number, payload=waiter.payload):
             return None
         return PublishedStatus(rank, waiter)
 
@@ -282,7 +288,7 @@ class Watchdog:
 
     def _announce_unposted_payloads(self, wait: Wait) -> None:
         """Notify this exchange's peers that we haven't posted its payloads yet."""
-        for peer, number in self._progress.blocked_peers(wait).items():
+        for peer, number in self._activity.blocked_peers(wait).items():
             # Multiple stalled ranks may write this key. Keep their entries, because only the key's
             # owner knows which of them its stream is waiting for. If a concurrent update drops an
             # entry, the next poll writes it again.
@@ -294,8 +300,7 @@ class Watchdog:
     def _add_stream_wait(self, status: Status) -> Status:
         """Mark the status as waiting if we posted our side of a payload but the peer hasn't."""
         for peer, number in self._get_pending_senders(self._rank):
-            last_posted = self._progress.last_matched.get(peer, 0)
-            if last_posted >= number:
+            if self._sequence.has_sent(peer, number, payload=True):
                 return status._replace(
                     peer=peer, sequence_number=number, payload=True, in_stream=True
                 )
@@ -319,14 +324,13 @@ class Watchdog:
             return self._peer_lost(rank, waiter, status.exit_reason)
 
         # Two ranks identify an Exchange by the last sequence number it used between them.
-        closed = list(self._progress.closed)
-        last_numbers = [numbers.get(rank) for numbers in closed]
+        last_numbers = [numbers.get(rank) for numbers in self._activity.closed]
         if waiter.previous not in last_numbers:
             return None
         # Payloads and backward exchanges can still be sent after close().
         if waiter.payload or waiter.description.is_backward:
             return None
-        reason = ExitReason("closed that Exchange", self._progress.count)
+        reason = ExitReason("closed that Exchange", self._activity.num_exchanges)
         return self._peer_lost(rank, waiter, reason)
 
     def _check_peer(self, wait: Wait) -> None:
@@ -402,7 +406,7 @@ class Watchdog:
     def _publish(self, status: Status) -> None:
         # Don't let a poll that started before the exit overwrite the exit reason.
         with self._publish_lock:
-            status = status._replace(exit_reason=self._progress.exit_reason)
+            status = status._replace(exit_reason=self._activity.exit_reason)
             if status != self._published:
                 self._write(f"status/{self._rank}", status)
                 self._published = status

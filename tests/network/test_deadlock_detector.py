@@ -46,7 +46,7 @@ def test_stall_warning_names_the_straggler(rank: int, monkeypatch: pytest.Monkey
         assert "exchange #2 shift(offset=1, axis='ring')" in line
         assert line.startswith("rank 0 is not in an exchange on this group")
         assert "Its last one was exchange #1" in line
-        assert "test_watchdog.py:" in line
+        assert "test_deadlock_detector.py:" in line
         assert "even_steps" in line
 
 
@@ -113,7 +113,7 @@ def test_closed_exchange_does_not_fail_its_successor(rank: int, world_size: int)
         with Exchange(Ring, RawDDPAdapter(), timeout=20.0) as exchange:
             assert exchange.shift(torch.tensor([rank])).item() == (rank - 1) % world_size
         if rank == 0:
-            time.sleep(1.6)  # long enough to trigger the peers' watchdogs
+            time.sleep(1.6)  # long enough to trigger the peers' detectors
 
 
 @pytest.mark.ranks(2)
@@ -159,7 +159,7 @@ def test_wait_for_the_first_exchange_is_logged(
     monkeypatch.setattr(connection, "WARN_AFTER", 0.1)
     text = missing_rank_warning(Exchange(Ring, RawDDPAdapter(), timeout=20), absent)
     if rank != absent:
-        assert re.match(r"this group's first exchange \(.*test_watchdog.py:\d+\)", text)
+        assert re.match(r"this group's first exchange \(.*test_deadlock_detector.py:\d+\)", text)
         assert f"of 20 s for rank {absent}." in text
 
 
@@ -173,5 +173,5 @@ def test_warning_says_where_the_missing_rank_is(rank: int, monkeypatch: pytest.M
     text = missing_rank_warning(exchange, absent=1)
     if rank == 0:
         assert "rank 1 is not in an exchange" in text
-        location = re.search(r"Rank 1 is now at .*test_watchdog.py:\d+", text)
+        location = re.search(r"Rank 1 is now at .*test_deadlock_detector.py:\d+", text)
         assert bool(location) == has_gil()  # Without the GIL, we can't safely read the stack.

@@ -1,0 +1,82 @@
+"""Searches the autograd graph behind an exchange's inputs, to find inputs with a freed graph."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from .._utils.autograd_graph import MAX_UNPROTECTED_NODES, protect
+from .._utils.torch_internals import saved_tensors_freed
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from torch import Tensor
+
+_MAX_VISITED_NODES = 1000
+
+
+class GraphSearch:
+    """Remembers which autograd nodes are reachable from the end of the token chain.
+
+    Otherwise, every exchange in a rollout would search the graph of all earlier time steps again.
+    """
+
+    def __init__(self) -> None:
+        self._reached: set[object] = set()
+        self._num_unprotected = 0  # The number of nodes seen since the last call to protect.
+
+    def find_freed(
+        self, token: Tensor, inputs: Sequence[Tensor], *, is_on_chain: bool
+    ) -> list[int]:
+        """Return the ``id`` of each input to a new autograd node whose graph has been freed.
+
+        Args:
+            token: The current end of the token chain.
+            inputs: The new node's inputs.
+            is_on_chain: Whether the new node will become the end of the chain.
+        """
+        freed = []
+        for x in inputs:
+            node = x.grad_fn
+            if node and node not in self._reached:
+                searched = self._search_live_node(node)
+                if searched is None:
+                    freed.append(id(x))
+                elif is_on_chain:
+                    self._reached |= searched
+        self._num_unprotected += len(inputs) + 1  # One node per input, plus the new node.
+        if self._num_unprotected > MAX_UNPROTECTED_NODES:
+            self._num_unprotected = 0
+            # Keep a deep graph from overflowing the stack when it's freed. Including the token also
+            # protects the graphs behind the inputs to earlier exchanges.
+            protect(x.grad_fn for x in (token, *inputs))
+        return freed
+
+    def reset(self) -> None:
+        """Forget the reachable nodes, because the chain was closed or is being freed."""
+        self._reached.clear()
+
+    def _search_live_node(self, root: Any) -> set[object] | None:
+        """Search for a path from ``root`` to a leaf or an exchange that avoids freed nodes.
+
+        Returns:
+            The nodes visited during the search, or ``None`` if there's no such path.
+        """
+        stack = [(root, 0)]
+        visited = set()
+        while stack:
+            node, _ = stack.pop()
+            if node is None or node in visited:
+                continue
+            visited.add(node)
+            edges = node.next_functions
+            if not edges:
+                return visited
+            self._num_unprotected += len(edges)
+            position = getattr(node, "chain_position", None)  # Only set on our own nodes.
+            if saved_tensors_freed(node) or (position and position.is_freed):
+                continue
+            if position or node in self._reached or len(visited) > _MAX_VISITED_NODES:
+                return visited
+            stack += edges
+        return None
