@@ -6,7 +6,8 @@
 3. Only ``collectives/_utils/reporting.py`` may add ``(rank 0 of 2)`` to a message.
 4. Adapters can't use private members of the library's objects.
 5. ``parallel`` may only import the core's private modules in ``_core.py`` and ``hf_trainer.py``.
-6. Attributes of a communicator, its connection and its step can't be assigned from outside.
+6. If a class is in ``_engine``, ``_network`` or ``adapters``, only its own file can set its
+   attributes or modify the containers in them.
 """
 
 from __future__ import annotations
@@ -28,7 +29,30 @@ EMULATORS = [
 BRIDGES = (PARALLEL / "_core.py", PARALLEL / "hf_trainer.py")
 # Matches "(rank 0 of 2)" in an f-string, once its replacement fields are reduced to {}.
 RANK_IN_MESSAGE = re.compile(r"\(rank \{\} of ")
-OWNED_STATE = re.compile(r"communicator(\.connection|\.step)?$|\._connection$")
+OWNING_PACKAGES = ("collectives/_engine", "collectives/_network", "adapters")
+# These objects and tensor attributes aren't from those packages, but happen to use the same names.
+OTHER_STATE = re.compile(
+    r"(self|ctx|batches|ddp|loader|options|progress\.total|scheduler|simulated_rank|uncollated)"
+    r"\.\w+|.*\.(data|grad|__\w+__)"
+)
+MUTATING_METHODS = frozenset(
+    {
+        "add",
+        "append",
+        "appendleft",
+        "clear",
+        "discard",
+        "extend",
+        "insert",
+        "pop",
+        "popitem",
+        "popleft",
+        "remove",
+        "setdefault",
+        "sort",
+        "update",
+    }
+)
 # Standard library names that are public even though they start with an underscore.
 STANDARD_NAMES = frozenset(
     {
@@ -154,13 +178,66 @@ def formatted_ranks(tree: ast.Module) -> Iterator[int]:
             yield node.lineno
 
 
-def foreign_assignments(tree: ast.Module) -> Iterator[ast.Attribute]:
-    """Yield outside assignments to attributes of a communicator, its connection or its step."""
+def instance_attributes(tree: ast.Module) -> set[str]:
+    """Return the names of the attributes and fields of all classes in a module."""
+    names = set()
     for node in ast.walk(tree):
         match node:
-            case ast.Attribute(value=owner, ctx=ast.Store()):
-                if OWNED_STATE.search(ast.unparse(owner)):
-                    yield node
+            case ast.Attribute(value=ast.Name(id="self"), attr=name, ctx=ast.Store()):
+                names.add(name)
+            case ast.ClassDef(body=body):
+                names |= {ast.unparse(x.target) for x in body if isinstance(x, ast.AnnAssign)}
+    return names
+
+
+def modified_attributes(function: ast.AST) -> Iterator[tuple[int, ast.Attribute]]:
+    """Yield each attribute that a function sets, deletes or modifies in place, with the line.
+
+    This follows simple aliases, such as ``counts = step.counts`` followed by ``counts.clear()``.
+    """
+    aliases = {}
+    for node in ast.walk(function):
+        match node:
+            case ast.Assign(targets=[ast.Name(id=name)], value=ast.Attribute() as attribute):
+                aliases[name] = attribute
+    for node in ast.walk(function):
+        match node:
+            case ast.Attribute(ctx=ast.Store() | ast.Del()):
+                modified: ast.expr = node
+            case ast.Subscript(value=container, ctx=ast.Store() | ast.Del()):
+                modified = container
+            case ast.Call(func=ast.Attribute(value=container, attr=x)) if x in MUTATING_METHODS:
+                modified = container
+            case _:
+                continue
+        while isinstance(modified, ast.Subscript):
+            modified = modified.value
+        if isinstance(modified, ast.Name):
+            modified = aliases.get(modified.id, modified)
+        if isinstance(modified, ast.Attribute):
+            yield node.lineno, modified
+
+
+def foreign_writes(library: dict[Path, ast.Module]) -> Iterator[str]:
+    """Yield a message each time a module modifies the state of another module's object.
+
+    We can't tell what type ``x`` is in ``x.wait = None``, so we match attributes by name. A write
+    is allowed if a class in the same file has an attribute with that name.
+    """
+    attributes_by_file = {path: instance_attributes(tree) for path, tree in library.items()}
+    owned = set()
+    for path, names in attributes_by_file.items():
+        if any(map(path.is_relative_to, OWNING_PACKAGES)):
+            owned |= names
+    for path, tree in library.items():
+        foreign = owned - attributes_by_file[path]
+        for function in ast.walk(tree):
+            if not isinstance(function, ast.FunctionDef):
+                continue
+            for line, attribute in modified_attributes(function):
+                text = ast.unparse(attribute)
+                if attribute.attr in foreign and not OTHER_STATE.fullmatch(text):
+                    yield f"{path}:{line}: modifies {text}; add a method to its class"
 
 
 def violations() -> Iterator[str]:
@@ -181,12 +258,11 @@ def violations() -> Iterator[str]:
         if path != REPORTING:
             for line in formatted_ranks(tree):
                 yield f"{path}:{line}: formats the rank; use rank_error or at_rank of {REPORTING}"
-        for node in foreign_assignments(tree):
-            yield f"{path}:{node.lineno}: assigns to {ast.unparse(node)}; add a method to its class"
         if path.parts[0] == "adapters":
             yield from adapter_violations(path, tree)
         elif path in parallel:
             yield from parallel_violations(path, tree)
+    yield from sorted(set(foreign_writes(library)))  # Nested functions are visited twice.
     for path, tree in parse("tests", "benchmarks").items():
         forbidden = "benchmarks" if path.parts[0] == "tests" else "tests"
         for line, parts in imports(path, tree):

@@ -86,11 +86,6 @@ class AsyncRequest(Request):
             communicator.sequence.record_matched(self.handshake.label)
             communicator.verify_later(self._verify_late)
 
-    def _receive_envelopes(self) -> None:
-        host = self._call.communicator.connection.host_transport
-        if self._call.device.type != "cpu" or not host.may_verify_late():
-            super()._receive_envelopes()
-
     def _verify_late(self) -> None:
         self.resume(lambda: self.handshake.receive(self.results))
 

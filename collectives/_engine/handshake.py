@@ -136,7 +136,15 @@ class Handshake:
         connection = call.communicator.connection
         host = connection.host_transport
         for peer in host.waiting_order(list(self.pending)):
-            self.begin_wait(peer)
+            wait = Wait(
+                label,
+                self.timeout_start,
+                peer,
+                self._numbers[peer],
+                previous=call.endpoint.sequence_numbers.get(peer, 0),
+                timeout=self.timeout,
+            )
+            self._activity.begin_wait(wait)
             since = time.monotonic()
             envelope = host.receive_envelope(peer, self.deadline, label)
             call.statistics.add_wait(connection.global_ranks[peer], time.monotonic() - since)
@@ -172,12 +180,11 @@ class Handshake:
             for j in route.incoming.inline:
                 data.readinto(memory_of(results[j]))
 
-    def begin_wait(self, peer: int, *, payload: bool = False) -> None:
-        """Record that this rank is about to wait for a peer's envelope or payload."""
+    def describe_payload_wait(self, peer: int) -> Wait:
+        """Describe a wait for the payload that follows a peer's envelope."""
         number = self._numbers[peer]
-        previous = self._call.endpoint.sequence_numbers.get(peer, 0)
-        self._activity.begin_wait(
-            Wait(self.label, self.timeout_start, peer, number, payload, previous, self.timeout)
+        return Wait(
+            self.label, self.timeout_start, peer, number, payload=True, timeout=self.timeout
         )
 
     def merge_bits(self, bits: int) -> None:

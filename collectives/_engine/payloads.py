@@ -94,11 +94,12 @@ class Payloads:
 
     def wait(self) -> None:
         """Wait for everything that was posted, then unpack the results."""
+        activity = self._call.communicator.activity
         for work in self.works:
             if work.peer is not None:
-                self._handshake.begin_wait(work.peer, payload=True)
+                activity.begin_wait(self._handshake.describe_payload_wait(work.peer))
             work.wait(self._handshake.deadline)
-        self._call.communicator.activity.end_wait()
+        activity.end_wait()
         self.works = []
         unpack_messages(self._call, self.messages, self._results)
 

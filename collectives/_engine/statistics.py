@@ -32,7 +32,7 @@ class Statistics:
         self.waited = 0.0
         self.waited_by_peer: defaultdict[int, float] = defaultdict(float)
 
-    def add(self, volume: Volume | None, seconds: float, waited: float) -> None:
+    def add_exchange(self, volume: Volume | None, seconds: float, waited: float) -> None:
         """Count an exchange that took ``seconds`` and blocked the host for ``waited`` seconds."""
         self.exchanges += 1
         if volume is not None:

@@ -70,8 +70,8 @@ def test_exchange_and_all_gather() -> None:
         from_left, from_right = ring.exchange(to_left=y, to_right=y)
         ring.join((from_left * from_right).sum()).backward()
 
-    assert 0 < count(exchange) <= 132
-    assert 0 < count(lambda: ring.join(ring.all_gather(2 * x).sum()).backward()) <= 258
+    assert 0 < count(exchange) <= 145
+    assert 0 < count(lambda: ring.join(ring.all_gather(2 * x).sum()).backward()) <= 274
 
 
 def test_checks_of_the_gradient_cache_for_each_layer() -> None:
@@ -101,4 +101,4 @@ def test_trainer_step() -> None:
     trainer = make_runtime("Trainer", callbacks=[callback], max_epochs=1)
     samples: Any = torch.randn(8 * (WARM_UP_STEPS + 3), 8)
     trainer.fit(namespace["Model"](), DataLoader(samples, batch_size=4))
-    assert 0 < counter.calls <= 202
+    assert 0 < counter.calls <= 212
