@@ -157,9 +157,7 @@ def agree_on_path(exchange: Exchange, path: Path) -> str:
         # Only warn, because best_model_path may be based on a per-rank metric.
         warnings.warn(
             f"load_checkpoint: rank {exchange.rank} was given {path}, but will load its shard from"
-            f" rank 0's file, {first}. If you meant to give each rank a different file, use"
-            " torch.load and load_state_dict. Any shared parameters must then be the same in all"
-            " of the files.",
+            f" rank 0's file, {first}. See docs/howto/per_rank_weights.md.",
             stacklevel=1,
         )
     return first

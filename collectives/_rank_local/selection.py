@@ -220,7 +220,8 @@ class Selection:
                     " parameters as replicated"
                 )
                 hint = (
-                    "Use DDP instead. For per-rank weights under FSDP2, see"
+                    "Use DDP instead, and carry over any optimizer, scheduler and clipping settings"
+                    " from a DeepSpeed config. For per-rank weights under FSDP2, see"
                     " docs/howto/per_rank_weights.md."
                 )
                 raise rank_error(exchange, self.operation, problem, hint, kind=ContextError)

@@ -113,8 +113,8 @@ def _check_rows(exchange: Exchange, x: object) -> None:
         hint = (
             "Pass one value per sample, such that their mean is your loss. For cross_entropy with"
             " class indices, use reduction='none' and pass mask=labels != ignore_index. If it also"
-            " has weight=, divide the result by the global_mean of weight[labels], using the same"
-            " mask."
+            " has weight=, divide the result by the global_mean of weight[labels * mask], using"
+            " the same mask."
         )
         raise rank_error(exchange, _NAME, problem, hint)
 

@@ -348,13 +348,13 @@ def weighted_cross_entropy(ring: Exchange, x: Tensor) -> Tensor:
     labels = local_labels(ring)
     mask = labels != -100
     losses = cross_entropy(x, labels, CLASS_WEIGHTS, reduction="none")
-    sample_weights = CLASS_WEIGHTS[labels.clamp(min=0)]
+    sample_weights = CLASS_WEIGHTS[labels * mask]
     return global_mean(losses, ring, mask=mask) / global_mean(sample_weights, ring, mask=mask)
 
 
 HINTS["mean_of_a_loss_with_class_weights"] = Hint(
     mistake=lambda ring, x: global_mean(cross_entropy(x, local_labels(ring), CLASS_WEIGHTS), ring),
-    words="divide the result by the global_mean of weight[labels], using the same mask",
+    words="divide the result by the global_mean of weight[labels * mask], using the same mask",
     fixed=weighted_cross_entropy,
     single_process=lambda batches: [cross_entropy(torch.cat(batches), LABELS, CLASS_WEIGHTS)] * 3,
 )

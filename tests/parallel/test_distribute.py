@@ -407,7 +407,7 @@ def test_following_the_hints_about_reduction_gives_the_single_process_gradient()
 
         with pytest.raises(ArgumentError, match="from the sharded tensor without calling to_local"):
             gradient(x, to_local)
-        with pytest.raises(ArgumentError, match="came from to_local, pass the same reduction"):
+        with pytest.raises(ArgumentError, match="came from to_local, use local_map instead"):
             gradient(x, lambda y: round_trip(y, None))
         return torch.stack([gradient(x, lambda y: y), gradient(x, lambda y: round_trip(y, "sum"))])
 

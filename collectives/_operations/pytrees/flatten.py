@@ -401,7 +401,10 @@ def _cannot_flatten(
             " as children."
         )
         if _is_tensordict(tree):
-            hint = "Convert the TensorDict or tensorclass with .to_dict()."
+            hint = (
+                "Convert the TensorDict or tensorclass with .to_dict(). To gather or split a"
+                " non-tensor entry, also make it a list with one value per sample."
+            )
         elif is_dataclass(tree) and not node.static:
             hint = (
                 "If it's computed from the fields, make it a property. Otherwise, make it a field."
