@@ -22,10 +22,12 @@ from tests.support.operations import (
     IRREGULAR,
     OPERATIONS,
     Operation,
+    backpropagate,
     example,
     reference,
     total,
     weights,
+    zeros_if_none,
 )
 from tests.support.releases import INDUCTOR_MARKS
 from tests.support.transports import TRANSPORTS, use_transport
@@ -38,7 +40,7 @@ def check(adapter: Adapter, name: str) -> None:
     ring, operation = Exchange(Ring, adapter), OPERATIONS[name]
     inputs = [example(rank, ring.size).requires_grad_() for rank in range(ring.size)]
     results = [operation.reference(inputs, rank) for rank in range(ring.size)]
-    gradients = torch.autograd.grad(results, inputs, list(map(weights, results)), allow_unused=True)
+    gradients = backpropagate(results, inputs, list(map(weights, results)))
     x = example(ring.rank, ring.size).requires_grad_()
     y = operation.call(ring, x)
     expected = results[ring.rank]
@@ -69,6 +71,18 @@ def test_values_and_gradients_on_real_ranks(
     use_transport(transport, monkeypatch)
     for name in OPERATIONS:
         check(RawDDPAdapter(), name)
+
+
+@pytest.mark.parametrize("size", [2, 3])
+def test_table_accepts_a_result_that_does_not_require_grad(
+    size: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    operation = Operation(
+        lambda e, x: e.permute(x, [(r, r + 1) for r in range(e.size - 1)]),
+        lambda xs, r: xs[r - 1] if r > 0 else torch.zeros_like(xs[0]),
+    )
+    monkeypatch.setitem(OPERATIONS, "zeros on rank 0", operation)
+    Simulation(size).run(check, "zeros on rank 0")
 
 
 def results_do_not_alias_inputs(adapter: Adapter, operation: Operation) -> None:
@@ -337,7 +351,7 @@ def check_unusual_gradient(name: str, kind: str, exchange: Exchange, mode: Mode)
     results = [operation.reference(inputs, r) for r in range(size)]
     upstream = [GRADIENTS[kind](y) for y in results]
     dense = [gradient.to_dense().clone() for gradient in upstream]
-    expected = torch.autograd.grad(results, inputs, dense, materialize_grads=True)[rank]
+    expected = zeros_if_none(backpropagate(results, inputs, dense)[rank], inputs[rank])
     x = inputs[rank]
     with mode():
         y = operation.call(exchange, x)

@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Literal, NamedTuple
 
@@ -48,9 +48,26 @@ def reference(operation: Operation, size: int) -> tuple[list[Tensor], list[Tenso
     """
     inputs = [example(rank, size).requires_grad_() for rank in range(size)]
     results = [operation.reference(inputs, rank) for rank in range(size)]
-    loss = torch.stack([(weights(y) * y).sum() for y in results]).sum()
-    gradients = torch.autograd.grad(loss, inputs, materialize_grads=True)
-    return inputs, results, list(gradients)
+    gradients = backpropagate(results, inputs, list(map(weights, results)))
+    return inputs, results, list(map(zeros_if_none, gradients, inputs))
+
+
+def backpropagate(
+    results: list[Tensor], inputs: list[Tensor], upstream: list[Tensor]
+) -> Sequence[Tensor | None]:
+    """Return each input's gradient, skipping the results that don't require grad.
+
+    For example, rank 0's result in an exclusive prefix sum is just zeros.
+    """
+    ranks = [rank for rank, y in enumerate(results) if y.requires_grad]
+    if not ranks:
+        return [None] * len(inputs)
+    outputs = [results[rank] for rank in ranks]
+    return torch.autograd.grad(outputs, inputs, [upstream[r] for r in ranks], allow_unused=True)
+
+
+def zeros_if_none(gradient: Tensor | None, x: Tensor) -> Tensor:
+    return torch.zeros_like(x) if gradient is None else gradient
 
 
 def weights(result: Tensor) -> Tensor:
