@@ -26,7 +26,8 @@ from torch.utils.checkpoint import checkpoint
 from adapters.lightning import LightningAdapter, RankLocalStrategy
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Ring, rank_local
-from collectives._engine.autograd import none_grads, skipped, token
+from collectives._engine import graph_search, skipped_backward
+from collectives._engine.autograd import none_grads
 from collectives._utils.autograd_graph import protect, walk
 from collectives._utils.torch_internals import is_hook_node, saved_tensors_freed
 from collectives.nn import gradient_cache
@@ -242,10 +243,14 @@ def test_visits_grow_linearly_with_the_ticks(is_async: bool, uses_results: bool)
 
     def count_visits(ticks: int) -> int:
         with (
-            mock.patch.object(token, "saved_tensors_freed", wraps=saved_tensors_freed) as freed,
+            mock.patch.object(
+                graph_search, "saved_tensors_freed", wraps=saved_tensors_freed
+            ) as freed,
             mock.patch.object(none_grads, "is_hook_node", wraps=is_hook_node) as none_grad_walk,
             mock.patch.object(
-                skipped, "_edges_without_tokens", wraps=skipped._edges_without_tokens
+                skipped_backward,
+                "_edges_without_tokens",
+                wraps=skipped_backward._edges_without_tokens,
             ) as watched,
         ):
             simulate(2, program, ticks)
