@@ -8,7 +8,7 @@ unverified at a time, and its results are never exposed before it's verified.
 from __future__ import annotations
 
 import time
-from typing import TYPE_CHECKING, NoReturn
+from typing import TYPE_CHECKING
 
 import torch
 
@@ -68,14 +68,17 @@ class AsyncRequest(Request):
 
     def resume(self, stage: Callable[[], None]) -> None:
         """Run the request's next stage. Time between stages doesn't count toward the timeout."""
+        communicator = self._call.communicator
         self.handshake.extend_deadline(time.monotonic() - self._paused_at)
-        self._call.communicator.run_stages(self.handshake.label, stage, fail=self.fail)
+        try:
+            communicator.mark_busy(self.handshake.label)
+            stage()
+        except BaseException as error:  # noqa: BLE001 - re-raised by fail
+            self._has_failed = True  # Make sure any later wait also raises an error.
+            self.fail(error)
+        finally:
+            communicator.mark_idle()
         self._paused_at = time.monotonic()
-
-    def fail(self, error: BaseException) -> NoReturn:
-        """Like ``Request.fail``, but make sure that any later wait also raises an error."""
-        self._has_failed = True
-        super().fail(error)
 
     def post(self) -> None:
         """Post the messages, without waiting for the peers' envelopes if possible."""
@@ -85,6 +88,11 @@ class AsyncRequest(Request):
             # All of this rank's payloads are posted, even though the envelopes haven't arrived.
             communicator.sequence.record_matched(self.handshake.label)
             communicator.verify_later(self._verify_late)
+
+    def _receive_envelopes(self) -> None:
+        host = self._call.communicator.connection.host_transport
+        if self._call.device.type != "cpu" or not host.may_verify_late():
+            super()._receive_envelopes()
 
     def _verify_late(self) -> None:
         self.resume(lambda: self.handshake.receive(self.results))

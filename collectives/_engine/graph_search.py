@@ -1,16 +1,21 @@
-"""Searches the autograd graph behind an exchange's inputs, to find inputs with a freed graph."""
+"""Searches the autograd graph behind an exchange's inputs, and detaches any that were freed."""
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from .._utils.autograd_graph import MAX_UNPROTECTED_NODES, protect
-from .._utils.torch_internals import saved_tensors_freed
+from .._utils.reporting import at_rank
+from .._utils.torch_internals import forward_ad_active, saved_tensors_freed
+from ..errors import ExchangeError
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from torch import Tensor
+
+    from .._utils.reporting import Ranked
 
 _MAX_VISITED_NODES = 1000
 
@@ -25,12 +30,16 @@ class GraphSearch:
         self._reached: set[object] = set()
         self._num_unprotected = 0  # The number of nodes seen since the last call to protect.
 
-    def find_freed(
-        self, token: Tensor, inputs: Sequence[Tensor], *, is_on_chain: bool
-    ) -> list[int]:
-        """Return the ``id`` of each input to a new autograd node whose graph has been freed.
+    def detach_freed(
+        self, where: Ranked, token: Tensor, inputs: Sequence[Tensor], *, is_on_chain: bool
+    ) -> tuple[Sequence[Tensor], bool]:
+        """Return the inputs for a new autograd node, and whether all their graphs have been freed.
+
+        Any input whose graph has been freed, such as a loss that's logged after ``backward()``, is
+        detached. Otherwise, the next backward pass would follow the token into the freed graph.
 
         Args:
+            where: This rank, for error messages.
             token: The current end of the token chain.
             inputs: The new node's inputs.
             is_on_chain: Whether the new node will become the end of the chain.
@@ -50,7 +59,12 @@ class GraphSearch:
             # Keep a deep graph from overflowing the stack when it's freed. Including the token also
             # protects the graphs behind the inputs to earlier exchanges.
             protect(x.grad_fn for x in (token, *inputs))
-        return freed
+        if not freed:
+            return inputs, False
+        are_all_freed = len(freed) == sum(x.requires_grad for x in inputs)
+        if not forward_ad_active():
+            inputs = [_detach_as_leaf(where, x) if id(x) in freed else x for x in inputs]
+        return inputs, are_all_freed
 
     def reset(self) -> None:
         """Forget the reachable nodes, because the chain was closed or is being freed."""
@@ -73,10 +87,27 @@ class GraphSearch:
             if not edges:
                 return visited
             self._num_unprotected += len(edges)
-            position = getattr(node, "chain_position", None)  # Only set on our own nodes.
+            position = getattr(node, "chain_position", None)  # Our nodes' ChainPosition.
             if saved_tensors_freed(node) or (position and position.is_freed):
                 continue
             if position or node in self._reached or len(visited) > _MAX_VISITED_NODES:
                 return visited
             stack += edges
         return None
+
+
+def _detach_as_leaf(where: Ranked, x: Tensor) -> Tensor:
+    """Replace a tensor whose graph has been freed with a leaf that rejects gradients."""
+    leaf = x.detach().requires_grad_()
+    leaf.register_hook(partial(_reject_gradient, at_rank(where)))
+    return leaf
+
+
+def _reject_gradient(here: str, gradient: Tensor | None) -> None:
+    if gradient is not None:
+        raise ExchangeError(
+            "a gradient arrived for a tensor whose graph was freed before its exchange was"
+            f" complete {here}. Pass retain_graph=True to the earlier backward(), but note that"
+            " DDP only averages the first backward() after each forward pass. If you don't need"
+            " the tensor's gradient, detach it instead."
+        )

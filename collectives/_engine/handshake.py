@@ -151,7 +151,7 @@ class Handshake:
             self._accept(peer, envelope, results)
 
         self._activity.end_wait()
-        self._sequence.record_matched(label)
+        self._sequence.record_matched(label)  # The deadlock proof needs this (see progress.py).
         if not call.is_backward:
             call.endpoint.record_exchange(label)
 
@@ -181,7 +181,10 @@ class Handshake:
                 data.readinto(memory_of(results[j]))
 
     def describe_payload_wait(self, peer: int) -> Wait:
-        """Describe a wait for the payload that follows a peer's envelope."""
+        """Describe a wait for the payload that follows a peer's envelope.
+
+        This doesn't need ``previous``, because a peer still sends payloads after ``close()``.
+        """
         number = self._numbers[peer]
         return Wait(
             self.label, self.timeout_start, peer, number, payload=True, timeout=self.timeout

@@ -42,13 +42,14 @@ if TYPE_CHECKING:
     from .._protocol.plan import Plan
     from .._utils.reporting import Ranked
     from .order import BackwardOrder
+    from .routing import Routing
 
 # We only check whether backward skips an exchange for the first few exchanges at each call site. We
 # count per line of user code rather than per Call, because the shapes may never repeat.
 _WATCHED_RUNS = 8
 
 
-class SkippedBackwardWarning:
+class SkippedBackwardCheck:
     """Watches the first few exchanges at each call site, and warns at most once."""
 
     def __init__(self, where: Ranked, order: BackwardOrder) -> None:
@@ -58,7 +59,12 @@ class SkippedBackwardWarning:
         self._has_warned = False
 
     def watch(
-        self, label: Label, plan: Plan, tensors: Sequence[Any], receives: Sequence[int]
+        self,
+        label: Label,
+        plan: Plan,
+        routing: Routing,
+        tensors: Sequence[Any],
+        receives: Sequence[int],
     ) -> None:
         """Add hooks to the latest exchange's inputs that warn if a backward pass skips it.
 
@@ -69,18 +75,16 @@ class SkippedBackwardWarning:
         if not self._order.find_chain(label.number) or inside_backward() or forward_ad_active():
             return
         self._watched_runs[label.call_site] += 1
-        not_peers = {None, self._where.rank}
         sources = {plan.receives[j].peer for j in receives}
         is_symmetric = plan.native and plan.native.name != "broadcast"
-        if is_symmetric or sources - not_peers:
+        if is_symmetric or not sources.issubset([None, self._where.rank]):
             return
 
         @unserializable_hook  # type: ignore[untyped-decorator]
         def hook(_: Tensor) -> None:
             self._warn_if_skipped(label)
 
-        sends = zip(plan.sends, tensors, strict=True)
-        sent = [x for send, x in sends if plan.native or send.peer not in not_peers]
+        sent = [tensors[i] for i in routing.remote_sends]
         hooks = ExitStack()
         for leaf in _input_leaves(sent):
             hooks.callback(leaf.register_hook(hook).remove)

@@ -90,6 +90,7 @@ class Status(NamedTuple):
         has_closed: Whether the rank has closed an Exchange.
         signal: A signal that the rank just received. The rank may be blocked in its handler.
         broken_link: The broken link that this rank is stuck behind, if any. See :class:`Cause`.
+            The deadlock detector fills this in, along with ``in_stream`` and ``blocks``.
     """
 
     exchange: str = ""

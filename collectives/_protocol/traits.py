@@ -2,7 +2,7 @@
 
 For example, this operation can take meta tensors, and has its own advice for a shape mismatch::
 
-    @declare_traits(uses_every_input=True, shape_hint="Pad the blocks to the same size.")
+    @Traits(uses_every_input="always", shape_hint="Pad the blocks to the same size.")
     def block_sum(self, x): ...
 
 Traits are looked up by name, because that's all we have when a call comes from a compiled graph or
@@ -13,13 +13,13 @@ is optional, and the defaults are always safe.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Literal, NamedTuple, TypeVar
+from typing import Literal, NamedTuple, TypeVar
 
 F = TypeVar("F", bound=Callable[..., object])
 
 
 class Traits(NamedTuple):
-    """What the lower layers know about an operation.
+    """A decorator that tells the lower layers about an operation.
 
     Args:
         uses_every_input: Whether no rank has a reason to pass a placeholder. If so, a meta or fake
@@ -36,7 +36,7 @@ class Traits(NamedTuple):
         compares_parameters: Whether the plan's options describe a model's parameters.
     """
 
-    uses_every_input: bool | Literal["if periodic"] = False
+    uses_every_input: Literal["always", "if periodic", "no"] = "no"
     can_discover: bool = False
     concatenates: bool = False
     sends_chunks: bool = False
@@ -45,18 +45,13 @@ class Traits(NamedTuple):
     options_hint: str = ""
     compares_parameters: bool = False
 
-
-_declared: dict[str, Traits] = {}  # Only modified at import time.
-
-
-def declare_traits(**traits: Any) -> Callable[[F], F]:
-    """Decorate an operation with its :class:`Traits`. The function itself is returned unchanged."""
-
-    def declare(operation: F) -> F:
-        _declared[operation.__name__] = Traits(**traits)
+    def __call__(self, operation: F) -> F:
+        """Declare these traits for an operation, and return its function unchanged."""
+        _declared[operation.__name__] = self
         return operation
 
-    return declare
+
+_declared: dict[str, Traits] = {}  # Only modified at import time.
 
 
 def traits_of(name: str) -> Traits:

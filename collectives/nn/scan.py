@@ -8,7 +8,7 @@ import torch
 
 from .._operations.pytrees.send import send_trees
 from .._protocol.plan import Plan, Transfer, axis_ranks, find_group
-from .._protocol.traits import declare_traits
+from .._protocol.traits import Traits
 from .._utils.precision import upcast, with_dtypes
 from .._utils.tracebacks import short_traceback
 from .._utils.values import format_arguments
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from ..exchange import Exchange
 
 
-@declare_traits(uses_every_input=True)
+@Traits(uses_every_input="always")
 @short_traceback
 def scan_states(decay: Tensor, state: Tensor, exchange: Exchange, *, axis: Axis = None) -> Tensor:
     """Return the initial state of this rank's shard for the recurrence ``h = decay * h + input``.

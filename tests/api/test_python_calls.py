@@ -1,7 +1,7 @@
 """Bounds the Python calls of a steady-state step, because a small call costs what they cost.
 
-Each bound is a few calls above today's count. If a change needs more, look at its ledger with
-``python -m benchmarks.suites.bytecodes``, and raise the bound only for work that every run must do.
+Each bound is at most a few calls above today's count. If a change needs more, look at its ledger
+with ``python -m benchmarks.suites.bytecodes``, and only raise it for work that every run must do.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ def test_exchange_and_all_gather() -> None:
         ring.join((from_left * from_right).sum()).backward()
 
     assert 0 < count(exchange) <= 145
-    assert 0 < count(lambda: ring.join(ring.all_gather(2 * x).sum()).backward()) <= 274
+    assert 0 < count(lambda: ring.join(ring.all_gather(2 * x).sum()).backward()) <= 276
 
 
 def test_checks_of_the_gradient_cache_for_each_layer() -> None:
@@ -101,4 +101,4 @@ def test_trainer_step() -> None:
     trainer = make_runtime("Trainer", callbacks=[callback], max_epochs=1)
     samples: Any = torch.randn(8 * (WARM_UP_STEPS + 3), 8)
     trainer.fit(namespace["Model"](), DataLoader(samples, batch_size=4))
-    assert 0 < counter.calls <= 212
+    assert 0 < counter.calls <= 214

@@ -114,7 +114,7 @@ def _start_recorded(
     with torch.no_grad():
         request = async_request.start(call, tensors, fill=fill, bits=grad_flags.bits)
     started = _StartedExchange(call, grad_flags, request, tensors)
-    inputs = prepare_inputs(communicator, tensors)[0] if call.is_chained else tensors
+    inputs = prepare_inputs(communicator, tensors) if call.is_chained else tensors
     start_output = _Start.apply(started, *inputs)  # type: ignore[no-untyped-call]
     # If the exchange starts inside an activation checkpoint, all ranks have to start it again
     # during recomputation, even if they wait for it outside the checkpoint.
@@ -142,10 +142,12 @@ def _start_recorded(
         # join, _Wait stays off the chain too. Only one rank might be reading the result (e.g. a
         # sum), so the backward exchange should only run if a loss depends on that result.
         is_late = unwaited.is_joined and call.plan.collective
-        start = prepare_inputs(communicator, [start_output])[0] if is_late else [start_output]
+        start = prepare_inputs(communicator, [start_output]) if is_late else [start_output]
         is_on_chain = call.is_chained and not is_late
         outputs = apply_ordered(_Wait, communicator, state, start, is_chained=is_on_chain)
-        communicator.skipped_backward.watch(started.label, call.plan, tensors, flow.receives)
+        communicator.skipped_backward.watch(
+            started.label, call.plan, call.routing, tensors, flow.receives
+        )
         return outputs[: len(results)]
 
     return wait
