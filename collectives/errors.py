@@ -67,6 +67,8 @@ class ExchangeError(CollectivesError, RuntimeError):
             out. A suspended rank on the same node doesn't count as lost.
     """
 
+    is_rank_lost = False
+
     def __init__(self, *args: object, is_rank_lost: bool = False) -> None:
         super().__init__(*args)
         self.is_rank_lost = is_rank_lost

@@ -77,7 +77,7 @@ class Handshake:
             self._step = 0  # The step was already compared in the forward exchange.
             self._forward_numbers = forward.sequence_numbers
             self._pass_kind = NO_FORWARD
-        self._activity.start_exchange(self.label)
+        self._activity.start_exchange(self.label, is_new=forward is None)
 
     def _label_forward(self) -> Label:
         """Label a forward exchange with the next exchange number, the step and the call site."""
@@ -211,8 +211,6 @@ def _pass_kind_in_backward(call: Call) -> int:
         return NO_FORWARD
     # A forward exchange during a backward pass must come from either an activation checkpoint or a
     # hook.
-    if call.grad or torch.is_grad_enabled():
-        return REPEATED
-    if inside_checkpoint() or inside_reentrant_checkpoint():
+    if call.grad or torch.is_grad_enabled() or inside_checkpoint() or inside_reentrant_checkpoint():
         return REPEATED
     return NO_FORWARD  # A call from a hook may match one that another rank makes after backward.

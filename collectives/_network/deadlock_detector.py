@@ -324,7 +324,7 @@ class DeadlockDetector:
             return self._peer_lost(rank, waiter, status.exit_reason)
 
         # Two ranks identify an Exchange by the last sequence number it used between them.
-        last_numbers = [numbers.get(rank) for numbers in self._activity.closed]
+        last_numbers = [numbers.get(rank) for numbers in self._activity.closed.copy()]
         if waiter.previous not in last_numbers:
             return None
         # Payloads and backward exchanges can still be sent after close().

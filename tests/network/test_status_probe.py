@@ -363,7 +363,7 @@ def test_long_texts_are_cut_to_fit() -> None:
 
 CAUSE = Cause("PeerLost", 1, "rank 1 raised ValueError", (1, 2))
 STATUS = Status("exchange #2", Description("shift"), CallPosition((1,)), 0, 1, blocks="0 1 1 False")
-WATCHDOG_KEYS = {
+DETECTOR_KEYS = {
     "status/1": STATUS,
     "left/0": 1,
     "cycle/0": 1,
@@ -378,7 +378,7 @@ def stall_with(key: str, value: bytes) -> Job:
     job = Job(3)
     job.lost.update([1, 2])
     job.activities[0].record_close({})
-    for other, record in WATCHDOG_KEYS.items():
+    for other, record in DETECTOR_KEYS.items():
         if other != "cause":
             job.store.set(other, encode(record).decode())
     job.store.set(key, value)  # type: ignore[arg-type]  # It also takes bytes.
@@ -390,7 +390,7 @@ def stall_with(key: str, value: bytes) -> Job:
     return job
 
 
-@pytest.mark.parametrize("key", WATCHDOG_KEYS)
+@pytest.mark.parametrize("key", DETECTOR_KEYS)
 def test_garbage_under_a_key_of_the_detector_is_reported_once_and_fails_nothing(
     key: str, caplog: pytest.LogCaptureFixture
 ) -> None:
