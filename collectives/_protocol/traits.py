@@ -22,9 +22,9 @@ class Traits(NamedTuple):
     """A decorator that tells the lower layers about an operation.
 
     Args:
-        uses_every_input: Whether no rank has a reason to pass a placeholder. If so, a meta or fake
-            tensor can only mean a dry run. Use "if periodic" if ranks may only receive at a
-            non-periodic boundary or in a ``Graph`` topology.
+        uses_every_input: Whether every rank sends its input, so none has a reason to pass a
+            placeholder. If so, a meta or fake tensor can only mean a dry run. Use "if periodic" if
+            ranks may only receive at a non-periodic boundary or in a ``Graph`` topology.
         can_discover: Whether ``shapes="discover"`` lets the shapes, dtypes and pytrees differ.
         concatenates: Whether the operation concatenates the ranks' tensors, so that only their
             sizes along one dimension are discovered.

@@ -32,7 +32,7 @@ from collectives.nn import ClipLoss, SigLipLoss, ring_attention
 from tests.support.docs import ROOT
 from tests.support.fake_world import fake_world
 from tests.support.lightning_runners import make_runtime
-from tests.support.operations import OPERATIONS, example, reference, weights
+from tests.support.operations import OPERATIONS, example, reference, weights, zeros_if_none
 from tests.support.systems import needs_fork
 
 QUIET: dict[str, Any] = {
@@ -120,8 +120,10 @@ def test_operation_matches_a_single_rank_job(name: str) -> None:
     _, (expected,), (gradient,) = reference(OPERATIONS[name], size=1)
     x = example(0, 1).requires_grad_()
     y = Apply(OPERATIONS[name].call)(x)
-    (weights(y) * y).sum().backward()
-    torch.testing.assert_close((y, x.grad), (expected, gradient), rtol=0, atol=1e-12)
+    if expected.requires_grad:
+        (weights(y) * y).sum().backward()
+    actual = (y, zeros_if_none(x.grad, x))
+    torch.testing.assert_close(actual, (expected, gradient), rtol=0, atol=1e-12)
     assert y.data_ptr() != x.data_ptr()
 
 

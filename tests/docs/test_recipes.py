@@ -63,6 +63,18 @@ def test_without_a_group(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     check(RawDDPAdapter(device="cpu"), apply_recipes(monkeypatch)[name])
 
 
+@pytest.mark.parametrize("name", ["neighbor_sum", "inclusive_scan", "all_stack"])
+def test_dry_run_on_a_single_rank(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    operation = apply_recipes(monkeypatch)[name]
+
+    def program(adapter: Adapter, rank: int) -> None:
+        if adapter.rank == rank:
+            assert operation.call(Exchange(Ring, adapter), torch.ones(2, device="meta")).is_meta
+
+    for rank in range(3):
+        simulate(3, program, rank)
+
+
 @pytest.mark.slow
 @accelerator.ranks(3)
 def test_on_gpus(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -357,7 +357,7 @@ def check_unusual_gradient(name: str, kind: str, exchange: Exchange, mode: Mode)
         y = operation.call(exchange, x)
     label = f"{name} with a {kind} gradient"
     torch.testing.assert_close(y, results[rank], atol=1e-12, rtol=1e-12, msg=label)
-    if not y.requires_grad:  # Inference mode can apply only to the backward pass.
+    if mode is torch.inference_mode:  # Inference mode can apply only to the backward pass.
         y = operation.call(exchange, x)
     joined = exchange.join(y)
     with mode():

@@ -26,12 +26,14 @@ class Operation(NamedTuple):
         reference: Computes one rank's result from all ranks' inputs.
         exact: Whether the result must be bitwise identical to the reference.
         compiles: Whether the operation supports ``torch.compile(fullgraph=True)``.
+        dry_runs: Whether the operation accepts meta tensors on a real process group.
     """
 
     call: Callable[[Exchange, Tensor], Tensor]
     reference: Callable[[list[Tensor], int], Tensor]
     exact: bool = True
     compiles: bool = True
+    dry_runs: bool = False
 
 
 def example(rank: int, size: int) -> Tensor:
@@ -126,60 +128,78 @@ def averaged(xs: list[Tensor], rank: int) -> Tensor:
 
 
 OPERATIONS: dict[str, Operation] = {
-    "shift": Operation(lambda e, x: e.shift(x), lambda xs, r: xs[r - 1]),
-    "shift by -2": Operation(lambda e, x: e.shift(x, -2), lambda xs, r: xs[(r + 2) % len(xs)]),
+    "shift": Operation(lambda e, x: e.shift(x), lambda xs, r: xs[r - 1], dry_runs=True),
+    "shift by -2": Operation(
+        lambda e, x: e.shift(x, -2), lambda xs, r: xs[(r + 2) % len(xs)], dry_runs=True
+    ),
     "exchange": Operation(
         lambda e, x: stack_sides(e.exchange(to_left=x, to_right=2 * x)),
         lambda xs, r: torch.stack([2 * xs[r - 1], xs[(r + 1) % len(xs)]]),
+        dry_runs=True,
     ),
     "permute": Operation(
         lambda e, x: e.permute(x, [(r, e.size - 1 - r) for r in range(e.size)]),
         lambda xs, r: xs[len(xs) - 1 - r],
     ),
     "async shift": Operation(
-        lambda e, x: e.shift(x, async_op=True).wait(), lambda xs, r: xs[r - 1], compiles=False
+        lambda e, x: e.shift(x, async_op=True).wait(),
+        lambda xs, r: xs[r - 1],
+        compiles=False, dry_runs=True,
     ),
     "ring_pass": Operation(
         lambda e, x: torch.stack([block for _, block in e.ring_pass(x)]),
         lambda xs, r: torch.stack([xs[r - hop] for hop in range(len(xs))]),
-        compiles=False,
+        compiles=False, dry_runs=True,
     ),
     "scan_states": Operation(
-        lambda e, x: 0 * x + scan_states(x.sin(), x, e), initial_state, exact=False
+        lambda e, x: 0 * x + scan_states(x.sin(), x, e), initial_state, exact=False, dry_runs=True
     ),
     "global_mean": Operation(
-        lambda e, x: x - global_mean(x, e), lambda xs, r: xs[r] - torch.cat(xs).mean(0), exact=False
+        lambda e, x: x - global_mean(x, e),
+        lambda xs, r: xs[r] - torch.cat(xs).mean(0),
+        exact=False, dry_runs=True,
     ),
     "ring_attention": Operation(
         lambda e, x: ring_attention(x[None, None], x[None, None], x.sin()[None, None], e)[0, 0],
-        attended, exact=False, compiles=False,
+        attended,
+        exact=False, compiles=False, dry_runs=True,
     ),
     "halo_exchange": Operation(
-        lambda e, x: e.halo_exchange(x, {0: "ring"}, mode="circular"), with_halo
+        lambda e, x: e.halo_exchange(x, {0: "ring"}, mode="circular"), with_halo, dry_runs=True
     ),
     "halo_reduce": Operation(
-        lambda e, x: e.halo_reduce(x, {0: "ring"}, mode="circular"), reduced_halo, exact=False
+        lambda e, x: e.halo_reduce(x, {0: "ring"}, mode="circular"),
+        reduced_halo,
+        exact=False, dry_runs=True,
     ),
     "neighbor_all_gather": Operation(
         lambda e, x: torch.stack(e.neighbor_all_gather(x)),
         lambda xs, r: torch.stack([xs[r - 1], xs[(r + 1) % len(xs)]]),
+        dry_runs=True,
     ),
-    "neighbor_all_reduce": Operation(lambda e, x: e.neighbor_all_reduce(x), averaged, exact=False),
-    "all_gather": Operation(lambda e, x: e.all_gather(x), lambda xs, r: torch.cat(xs)),
+    "neighbor_all_reduce": Operation(
+        lambda e, x: e.neighbor_all_reduce(x), averaged, exact=False, dry_runs=True
+    ),
+    "all_gather": Operation(
+        lambda e, x: e.all_gather(x), lambda xs, r: torch.cat(xs), dry_runs=True
+    ),
     "reduce_scatter": Operation(
         lambda e, x: e.reduce_scatter(x),
         lambda xs, r: local_chunk(torch.stack(xs).sum(0), r, len(xs)),
-        exact=False,
+        exact=False, dry_runs=True,
     ),
     "all_reduce": Operation(
-        lambda e, x: e.all_reduce(x), lambda xs, r: torch.stack(xs).sum(0), exact=False
+        lambda e, x: e.all_reduce(x),
+        lambda xs, r: torch.stack(xs).sum(0),
+        exact=False, dry_runs=True,
     ),
     "all_to_all": Operation(
         lambda e, x: e.all_to_all(x),
         lambda xs, r: torch.cat([local_chunk(x, r, len(xs)) for x in xs]),
+        dry_runs=True,
     ),
     "all_reduce, min": Operation(
-        lambda e, x: e.all_reduce(x, "min"), lambda xs, r: torch.stack(xs).amin(0)
+        lambda e, x: e.all_reduce(x, "min"), lambda xs, r: torch.stack(xs).amin(0), dry_runs=True
     ),
     "broadcast": Operation(
         lambda e, x: e.broadcast(x, e.size - 1, shapes="same"), lambda xs, r: xs[-1] * 1
@@ -245,7 +265,7 @@ IRREGULAR: dict[Topology, dict[str, Operation]] = {
         "neighbor_all_reduce": Operation(
             lambda e, x: e.neighbor_all_reduce(x),
             lambda xs, r: (xs[1] + 2 * xs[0]) / 3 if r == 1 else xs[r] * 1,
-            exact=False,
+            exact=False, dry_runs=True,
         ),
         "permute": Operation(lambda e, x: total(x, [e.permute(x, [(0, 2)])]), first_to_last),
         "broadcast": Operation(
@@ -271,7 +291,7 @@ IRREGULAR: dict[Topology, dict[str, Operation]] = {
         "ring_pass": Operation(
             lambda e, x: total(x, [block for _, block in e.ring_pass(x)]),
             lambda xs, r: total(xs[r], [xs[r - hop] for hop in range(3)]),
-            compiles=False,
+            compiles=False, dry_runs=True,
         ),
     },
 }  # fmt: skip

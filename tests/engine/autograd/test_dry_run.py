@@ -27,11 +27,6 @@ Call = Callable[[Exchange, Tensor], Any]
 Mode = Callable[[], AbstractContextManager[Any]]
 MODES: list[Any] = [partial(torch.device, "meta"), FakeTensorMode]
 each_mode = pytest.mark.parametrize("mode", MODES, ids=["meta", "fake"])
-# On a real group, dry runs of all other entries in OPERATIONS are rejected.
-RUN_ON_A_REAL_GROUP = (
-    "shift", "async shift", "exchange", "ring_", "scan_states", "halo_", "neighbor_all",
-    "all_gather", "all_reduce", "all_to_all", "reduce_scatter", "global_mean",
-)  # fmt: skip
 REAL = torch.ones(1, 12, dtype=torch.int64)
 
 
@@ -40,7 +35,8 @@ def new_input() -> Tensor:
 
 
 def check_shapes(exchange: Exchange, operation: Operation, mode: Mode) -> None:
-    expected = operation.reference([example(rank, 3) for rank in range(3)], exchange.rank)
+    inputs = [example(rank, 3).requires_grad_() for rank in range(3)]
+    expected = operation.reference(inputs, exchange.rank)
     with mode():
         x = new_input()
         with torch.no_grad():
@@ -49,7 +45,7 @@ def check_shapes(exchange: Exchange, operation: Operation, mode: Mode) -> None:
         exchange.join(y.sum()).backward()
     assert (y.shape, y.dtype) == (expected.shape, expected.dtype)
     assert (type(y), y.device) == (type(x), x.device)
-    assert x.grad is not None
+    assert x.grad is not None or not expected.requires_grad
 
 
 def check_untouched(exchange: Exchange) -> None:
@@ -77,7 +73,7 @@ def on_one_rank(program: Callable[[Exchange], object], rank: int = 1, topology: 
 @pytest.mark.parametrize("name", OPERATIONS)
 def test_shapes_or_rejection_on_a_real_group(name: str, mode: Mode) -> None:
     def program(exchange: Exchange) -> None:
-        runs = name.startswith(RUN_ON_A_REAL_GROUP)
+        runs = OPERATIONS[name].dry_runs
         with nullcontext() if runs else pytest.raises(ArgumentError, match="has no data to send"):
             check_shapes(exchange, OPERATIONS[name], mode)
 
@@ -103,7 +99,7 @@ def test_boundaries_and_graphs_need_the_fake_backend(rank: int) -> None:
                 with fake_world(rank, 3):
                     program(Exchange(topology, RawDDPAdapter(device="cpu")), mode=FakeTensorMode)
             passes_no_tensor = name == "neighbor_all_to_all" and rank > 0
-            if name not in ("neighbor_all_reduce", "ring_pass") and not passes_no_tensor:
+            if not operation.dry_runs and not passes_no_tensor:
                 with pytest.raises(ArgumentError, match="use PyTorch's 'fake' backend"):
                     on_one_rank(program, rank, topology)
 
