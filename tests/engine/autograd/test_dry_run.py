@@ -21,7 +21,7 @@ from collectives.errors import ArgumentError
 from collectives.nn import ClipLoss, SigLipLoss, gradient_cache, ring_attention
 from collectives.testing import simulate
 from tests.support.fake_world import fake_world
-from tests.support.operations import IRREGULAR, OPERATIONS, Operation, example
+from tests.support.operations import IRREGULAR, OPERATIONS, Operation, reference
 
 Call = Callable[[Exchange, Tensor], Any]
 Mode = Callable[[], AbstractContextManager[Any]]
@@ -35,8 +35,8 @@ def new_input() -> Tensor:
 
 
 def check_shapes(exchange: Exchange, operation: Operation, mode: Mode) -> None:
-    inputs = [example(rank, 3).requires_grad_() for rank in range(3)]
-    expected = operation.reference(inputs, exchange.rank)
+    _, results, _ = reference(operation, size=3)
+    expected = results[exchange.rank]
     with mode():
         x = new_input()
         with torch.no_grad():
@@ -45,7 +45,9 @@ def check_shapes(exchange: Exchange, operation: Operation, mode: Mode) -> None:
         exchange.join(y.sum()).backward()
     assert (y.shape, y.dtype) == (expected.shape, expected.dtype)
     assert (type(y), y.device) == (type(x), x.device)
-    assert x.grad is not None or not expected.requires_grad
+    # A dry run assumes that the ranks are alike, which isn't true of an exclusive prefix sum.
+    if all(result.requires_grad for result in results):
+        assert x.grad is not None
 
 
 def check_untouched(exchange: Exchange) -> None:
