@@ -303,7 +303,7 @@ def step_of_guide(containing: str) -> Any:
 ADVICE = {
     "fine-tuning": "create LightningAdapter(self) in the outermost LightningModule",
     "shared exchange": "zero = exchange.join(torch.zeros(()))",
-    "kept loss": "for a later batch, call join on it as soon as you compute it",
+    "kept loss": "call join on it as soon as you compute it, even with a Trainer",
 }
 
 
