@@ -136,7 +136,8 @@ class FixedPipeline(Pipeline):
         rank_local(self, self.exchange, "stages", samples="same")
 
     def train_dataloader(self) -> DataLoader[Tensor]:
-        sampler: Any = distributed_sampler(DATA, self.exchange, replicate="ring")
+        axes = self.exchange.topology.axes
+        sampler: Any = distributed_sampler(DATA, self.exchange, replicate=axes)
         return DataLoader(DATA, 3, sampler=sampler)
 
 
@@ -145,10 +146,15 @@ class FixedPipeline(Pipeline):
 def test_following_the_hint_for_a_pipeline_matches_a_single_process(rank: int) -> None:
     hint = (
         r'(?s)pass every per-rank module or tensor to rank_local.*"same" if [^\n]* pipeline stages'
-        r"[^\n]* Give each DataLoader a collectives.distributed_sampler, with replicate="
+        r"[^\n]* make their loaders yield the same batches"
     )
     with pytest.raises(ExchangeMismatch, match=hint):
         make_trainer(use_distributed_sampler=True).fit(Pipeline(rank))
+    half_fixed = Pipeline(rank)
+    rank_local(half_fixed, half_fixed.exchange, "stages", samples="same")
+    next_hint = r"distributed_sampler\(dataset, exchange, replicate=exchange.topology.axes\)"
+    with pytest.raises(ExchangeMismatch, match=next_hint):
+        make_trainer(use_distributed_sampler=True).fit(half_fixed)
     module = FixedPipeline(rank)
     make_trainer(use_distributed_sampler=True, max_epochs=2).fit(module)
 
