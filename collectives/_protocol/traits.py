@@ -13,12 +13,14 @@ is optional, and the defaults are always safe.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Literal, NamedTuple, TypeVar
+from dataclasses import dataclass
+from typing import Literal, TypeVar
 
 F = TypeVar("F", bound=Callable[..., object])
 
 
-class Traits(NamedTuple):
+@dataclass(frozen=True)
+class Traits:
     """A decorator that tells the lower layers about an operation.
 
     Args:
