@@ -134,7 +134,7 @@ def test_wait_fraction_leaves_out_the_time_of_validation(monkeypatch: pytest.Mon
         monotonic = staticmethod(lambda: now[0])
 
     monkeypatch.setattr("collectives._training.traffic_report.time", Clock)
-    monkeypatch.setattr("collectives._engine.statistics.Statistics.add", count_only_calls)
+    monkeypatch.setattr("collectives._engine.statistics.Statistics.add_exchange", count_only_calls)
     logger = ListLogger()
     options = {"max_epochs": 2, "limit_val_batches": 1, "val_check_interval": 3}
     fit(Clocked(), logger=logger, log_every_n_steps=4, **options)

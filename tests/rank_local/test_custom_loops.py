@@ -234,7 +234,7 @@ def test_rejections_under_fabric(rank: int) -> None:
 @pytest.mark.ranks(2)
 def test_model_parallel_strategy_is_rejected_under_fabric() -> None:
     other = make_runtime("Fabric", strategy=FabricModelParallel(lambda module, _: module))
-    with pytest.raises(ContextError, match=r"ModelParallelStrategy would wrap.*DTensors"):
+    with pytest.raises(ContextError, match=r"ModelParallelStrategy would wrap.*under FSDP2"):
         rank_local(nn.Linear(1, 1), Exchange(Ring, FabricAdapter(other)), "bias", samples="own")
 
 

@@ -700,9 +700,9 @@ def test_rejections(rank: int) -> None:
         ExchangeMismatch, match=r"only some ranks have forgotten0\.bias of shape \(3,\)"
     ):
         fit(module)
-    with pytest.raises(ArgumentError, match=r'their paths to rank_local, e\.g\. "model\.expert"'):
+    with pytest.raises(ArgumentError, match=r'the paths of submodules, e\.g\. "model\.expert"'):
         rank_local(module.get_submodule("trunk"), module.exchange, "bias", samples="split")
-    with pytest.raises(ContextError, match=r"Use LightningAdapter\(self\)"):
+    with pytest.raises(ContextError, match=r"With a Trainer, use LightningAdapter\(self\)"):
         rank_local(pl.LightningModule(), Exchange(Ring, RawDDPAdapter()), "expert", samples="split")
     with pytest.raises(ArgumentError, match="sync_batchnorm=False"):
         fit(Module(EXPERTS), sync_batchnorm=True)
