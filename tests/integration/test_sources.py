@@ -23,10 +23,13 @@ assert not roots & {"accelerate", "transformers", "trl"}, roots
     subprocess.run([sys.executable, "-c", program], cwd=ROOT, check=True)
 
 
-def test_no_module_inspects_bytecode() -> None:
-    """Bytecode changes with every release of Python, so nothing may depend on it."""
-    offenders = [path for path in SOURCES if imported_modules(path) & {"dis", "opcode"}]
-    assert offenders == []
+def test_only_the_unused_result_warning_inspects_bytecode() -> None:
+    """Bytecode changes with every release of Python, so no result may depend on it.
+
+    The one exception only decides whether to warn, and stays quiet if it can't tell.
+    """
+    readers = [path for path in SOURCES if imported_modules(path) & {"dis", "opcode"}]
+    assert readers == [ROOT / "collectives/_utils/porting.py"]
 
 
 def imported_modules(path: Path) -> set[str | None]:
