@@ -157,7 +157,8 @@ def agree_on_path(exchange: Exchange, path: Path) -> str:
         # Only warn, because best_model_path may be based on a per-rank metric.
         warnings.warn(
             f"load_checkpoint: rank {exchange.rank} was given {path}, but will load its shard from"
-            f" rank 0's file, {first}. See docs/howto/per_rank_weights.md.",
+            f" rank 0's file, {first}, because all ranks have to load the same checkpoint. If"
+            " that's the one you want, pass its path on all ranks.",
             stacklevel=1,
         )
     return first
