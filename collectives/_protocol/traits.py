@@ -32,6 +32,7 @@ class Traits:
             sizes along one dimension are discovered.
         sends_chunks: Whether each peer gets a different chunk. A shape mismatch then shows the
             chunks instead of the inputs.
+        takes_sizes: Whether the operation has a ``sizes=`` argument that all ranks must agree on.
         shape_hint: Replaces the usual advice if the shapes differ across ranks.
         dtype_hint: Follows the usual advice if the dtypes differ.
         options_hint: Precedes the usual advice if the options differ.
@@ -42,6 +43,7 @@ class Traits:
     can_discover: bool = False
     concatenates: bool = False
     sends_chunks: bool = False
+    takes_sizes: bool = False
     shape_hint: str = ""
     dtype_hint: str = ""
     options_hint: str = ""
