@@ -418,8 +418,8 @@ def per_edge(tree: Any) -> Value:
     return lambda inputs: [inputs.build({"tree": tree})["tree"]] * 2 * len(inputs.topology.shape)
 
 
-def on_every_edge(values: Sequence[Any]) -> list[Odd]:
-    return [type(odd)(per_edge(odd.value), *odd[1:]) for odd in values]
+def on_every_edge(values: Sequence[Odd]) -> list[Odd]:
+    return [odd._replace(value=per_edge(odd.value)) for odd in values]
 
 
 def weights(own: float) -> Value:
@@ -488,7 +488,7 @@ NUMBER = Error({"a": 0.0}, "Python value where")
 SKIPS_DISCOVERY = "shapes= differs"
 GATHER_SIZES = [Error(all_rows, SKIPS_DISCOVERY)]
 OTHER_SIZES = [Error(sizes(1), "sizes differ"), Error(sizes(0), "sizes differ")]
-OTHER_PARAMETERS = [
+OTHER_PARAMETERS: list[Odd] = [
     Error(parameters(12, 6), "parameters or steps differ"),
     Error(parameters(then=lambda x: [x.float()]), "parameters or steps differ"),
     Error(parameters(then=lambda x: [x, x.clone()]), "parameters or steps differ"),
