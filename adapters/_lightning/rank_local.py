@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 from collectives._rank_local.checkpoint_file import write_file
 from collectives._rank_local.gradients import share_overflows
 from collectives._rank_local.state import find_rank_local_state
+from collectives._utils.reporting import see_docs
 from collectives.errors import ContextError
 
 from .trainer_state import is_plain_ddp
@@ -54,7 +55,7 @@ def check_strategy(strategy: object, local_state: RankLocalState, *, exporter: s
     if not is_plain_ddp(strategy) and "SingleDeviceStrategy" not in bases:
         alternative = (
             "It runs plain DDP, so your current strategy's sharding and options will no longer"
-            " apply. For per-rank weights under FSDP2, see docs/howto/per_rank_weights.md."
+            f" apply. {see_docs('howto/per_rank_weights.md#large-models-experts-with-fsdp2')}"
         )
     elif not comes_first:
         alternative = (

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from collectives._data.even_steps import pads_with_none
 from collectives._operations.host_values import CallKey, min_and_max
-from collectives._utils.reporting import rank_error
+from collectives._utils.reporting import rank_error, see_docs
 
 from .trainer_state import flatten_loaders, is_plain_loader
 
@@ -124,10 +124,8 @@ class EvenBatches:
             self._may_warn = False
             warnings.warn(
                 f"fit: {difference}. To keep the ranks in sync and avoid a possible hang, {_HINT},"
-                " which drops the extra batches on ranks that have more. Otherwise, training will"
-                " hang if the ranks stop at different steps, or if any rank communicates or saves"
-                " a checkpoint at the end of its epoch. With an epoch-based LR scheduler, their"
-                " weights will also diverge.",
+                " which drops the extra batches on ranks that have more."
+                f" {see_docs('howto/evaluation.md#uneven-batches')}",
                 stacklevel=1,
             )
 

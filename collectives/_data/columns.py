@@ -32,6 +32,7 @@ from .._operations.pytrees.flatten import (
 )
 from .._utils.duck_typing import is_instance
 from .._utils.precision import cat
+from .._utils.reporting import see_docs
 from .._utils.values import to_builtin
 from .packing import record_layout
 
@@ -296,12 +297,7 @@ def _checked_tensors(leaf: Any, name: str, exchange: Exchange) -> list[Tensor]:
         raise SampleError(
             f"{name} contains {error}",
             "Outputs can contain tensors, strings, paths, numbers, and arrays of numbers or"
-            " strings.\n"
-            "- Convert an array of dates or bytes with astype(str).\n"
-            "- Inside a list, use only plain dicts, lists and tuples. Convert a dataclass with"
-            " vars(), and an array of strings with tolist().\n"
-            "- For other objects, use torch.distributed.all_gather_object, but note that it"
-            " doesn't sort the samples or remove the sampler's padding.",
+            f" strings. {see_docs('errors.md#unsupported-outputs')}",
         ) from None
     tensors = flatten(leaf, exchange, NAME).tensors
     if any(is_instance(x, "ShardedTensor") for x in tensors):
@@ -321,10 +317,8 @@ def _check_has_rows(leaf: Any, name: str) -> None:
     if has_no_dims or np.isscalar(leaf) or isinstance(leaf, Path):
         raise SampleError(
             f"{name} is a single value for the entire batch",
-            "Return a tensor or list with one value per sample, or leave this value out. For a"
-            " loss, use reduction='none', and account for any ignored labels or class weights when"
-            " you average it. If each output is a dict for a single sample, pass [outputs] together"
-            " with ids=.",
+            "Return a tensor or list with one value per sample, or leave this value out."
+            f" {see_docs('errors.md#unsupported-outputs')}",
         )
     if _may_contain_fields(leaf):
         kind = type(leaf).__name__

@@ -279,8 +279,7 @@ class _EvenSteps:
                 f"even_steps: {type(loader).__name__} is stateful but has no len(), so it"
                 " may be endless and we don't read it to the end on ranks with extra batches. If"
                 " it only starts a new epoch once it's exhausted, those ranks will stay in the old"
-                " epoch. If it's finite, give it a __len__. In a custom loop that can handle None"
-                ' batches, you can pass mode="max_size" instead.',
+                " epoch. If it's finite, give it a __len__.",
                 stacklevel=1,
             )
 

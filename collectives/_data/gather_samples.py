@@ -40,7 +40,7 @@ from .._utils.reporting import rank_error
 from .._utils.values import format_arguments
 from .columns import NAME, Column, Columns, FieldSpec, SampleError, merge_specs, rebuild
 from .deduplicate import ID_PER_ROW_HINT, RowSelection, Vector, read_ids, select_rows
-from .loader_indices import PASS_IDS_HINT, describe_dataset, find_indices
+from .loader_indices import PASS_IDS_HINT, SEE_IDS, describe_dataset, find_indices
 from .packing import pack, unpack
 from .row_equality import match_rows
 from .sampler import ReplicatedSampler
@@ -299,9 +299,7 @@ def _read_with_ids(outputs: Sequence[Any], ids: object, columns: Columns) -> Vec
     if len(local_ids) != count:
         raise SampleError(
             f"got {len(local_ids)} ids for {count} samples",
-            f"{ID_PER_ROW_HINT} If an id has multiple components, join them with a separator, e.g."
-            " f'{video}/{clip}'. Each output is treated as a batch, so if you have one dict per"
-            " sample, wrap your list in another list and pass it as [outputs].",
+            f"{ID_PER_ROW_HINT} {SEE_IDS}",
         )
     return local_ids
 
@@ -364,8 +362,7 @@ def _check_manifests(manifests: list[_SampleManifest]) -> None:
                 f"the datasets differ: rank 0 has {first.dataset}, but rank {rank} has"
                 f" {other.dataset}",
                 "Build the same dataset on all ranks, e.g. by giving random_split the same seed."
-                " If each rank is meant to have its own data and reads all of it, without a"
-                f" DistributedSampler, {PASS_IDS_HINT}.",
+                f" {SEE_IDS}",
             )
         if other.sampler != first.sampler:
             raise SampleError(
@@ -496,9 +493,7 @@ def _report_differences(
         f"rows with the same id differ (e.g. {example}), so keeping only the first row for each id"
         f" loses {count} of them",
         "Pass ids= that identify each sample in the full dataset, such as f'{video}/{clip}', and"
-        " clear the outputs before each pass. An id based on the rank would count the sampler's"
-        " padding as extra samples. To keep multiple results per sample, include each"
-        ' result\'s number in its id. To discard all but the first, pass keep="first".',
+        f" clear the outputs before each pass. {SEE_IDS}",
     )
     if is_error:
         raise error

@@ -23,6 +23,7 @@ from torch.utils.data import (
     Subset,
 )
 
+from .._utils.reporting import see_docs
 from ..exchange import Adapter
 from .columns import SampleError
 from .even_steps import loader_length
@@ -31,6 +32,7 @@ PASS_IDS_HINT = (
     "pass ids= instead of loader=, with an integer or string that identifies each sample in the"
     " full dataset (the result is sorted by id)"
 )
+SEE_IDS = see_docs("errors.md#unidentified-samples")
 
 # Lightning's DistributedSampler subclasses. Their "dataset" wraps the sampler that they split
 # across ranks.
@@ -154,12 +156,8 @@ def _check_count(outputs: Sequence[Any], count: int) -> None:
     if len(outputs) < count or has_too_many:
         raise SampleError(
             f"got {len(outputs)} outputs for {count} batches",
-            "Check the following:\n"
-            "- Append one output per batch, or None in place of a batch that you skip.\n"
-            "- Clear the list before each pass, including after the sanity check.\n"
-            "- With a Trainer, pass its loader, e.g. trainer.val_dataloaders.\n"
-            "- For a partial pass, a pass that you run yourself or a CombinedLoader,"
-            f" {PASS_IDS_HINT}.",
+            "Append one output per batch, and clear the list before each pass, including after the"
+            f" sanity check. {SEE_IDS}",
         )
 
 

@@ -89,9 +89,8 @@ def distributed_sampler(
             f" {exchange.size}, so it's unclear whether the other ranks need the same samples or"
             " different ones",
             "Pass an Exchange over all ranks, e.g. Exchange.from_device_mesh(mesh) with the full"
-            " mesh, and set replicate= to the axes whose ranks share a sample, or to () if none do."
-            " Alternatively, use PyTorch's DistributedSampler with the same options, and set"
-            " num_replicas and rank to the data-parallel size and rank.",
+            " mesh, and set replicate= to the axes whose ranks share a sample, or to () if none"
+            " do.",
         )
     if not hasattr(dataset, "__len__"):
         raise rank_error(
@@ -128,9 +127,8 @@ def find_replicas(exchange: Exchange, replicate: Axis | Sequence[Axis], operatio
             exchange,
             operation,
             "replicate= is required, because it decides which ranks get the same samples",
-            "If every rank should get different samples, as in plain DDP, pass replicate=(). If"
-            " some ranks work on the same samples (e.g. in tensor, pipeline, context or domain"
-            f" parallelism), pass the names of their axes, out of {mesh.axes}.",
+            "If every rank should get different samples, as in plain DDP, pass replicate=()."
+            f" Otherwise, name the axes whose ranks share a sample, out of {mesh.axes}.",
         )
     if isinstance(replicate, str) or not isinstance(replicate, Sequence):
         replicate = [replicate]

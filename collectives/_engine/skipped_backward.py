@@ -25,9 +25,8 @@ from typing import TYPE_CHECKING, Any
 from torch import Tensor
 from torch.utils.hooks import unserializable_hook
 
-from .._protocol.diagnosis import USE_GRAD
 from .._utils.autograd_graph import walk
-from .._utils.reporting import at_rank
+from .._utils.reporting import at_rank, see_docs
 from .._utils.torch_internals import (
     backward_has_inputs,
     forward_ad_active,
@@ -99,8 +98,8 @@ class SkippedBackwardCheck:
             self._has_warned = True
             warnings.warn(
                 "an input's gradient may be missing other ranks' contributions, because autograd"
-                f" skipped {label} {at_rank(self._where)}. {USE_GRAD} If you only want the"
-                " local gradient, compute it before the exchange.",
+                f" skipped {label} {at_rank(self._where)}. Use exchange.grad instead of"
+                f" torch.autograd.grad on all ranks. {see_docs('errors.md#incomplete-gradient')}",
                 stacklevel=1,
             )
 

@@ -25,7 +25,7 @@ import time
 from functools import partial
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
-from .._protocol.diagnosis import LONGER_TIMEOUT, fixes_for_missing_rank, format_fixes
+from .._protocol.diagnosis import LONGER_TIMEOUT, hint_for_missing_rank
 from .._protocol.records import encode, parse, shorten
 from .._protocol.transport import ConnectionLostError, TransportTimeoutError
 from .._runtime.settings import probe_delay_seconds, stall_seconds
@@ -394,17 +394,15 @@ class StatusProbe:
             self._log_wait(wait, straggler, waited)
 
     def _log_wait(self, wait: Wait, straggler: Straggler, waited: float) -> None:
-        hint = format_fixes(*_fixes(wait, straggler))
-        separator = "\n" if "\n" in hint else " "  # A list starts on its own line.
         _log.warning(
             "%s.\nRank %d has waited %.0f s of %g s in %s. If a rank is just slow, you can ignore"
-            " this warning. Otherwise:%s",
+            " this warning. Otherwise: %s",
             straggler.text,
             self._rank,
             waited,
             wait.timeout,
             wait.label,
-            separator + hint,
+            _hint(wait, straggler),
         )
 
     def find_cause(self, error: Exception, wait: Wait | None) -> Cause:
@@ -433,10 +431,9 @@ class StatusProbe:
     def _explain_timeout(self, wait: Wait) -> Cause:
         """Return the cause for a wait that timed out, to be raised as ``ExchangeTimeout``."""
         straggler = self._wait_for_straggler(wait)
-        hint = format_fixes(*_fixes(wait, straggler), LONGER_TIMEOUT)
         text = (
             f"rank {self._rank} got no response from rank {wait.peer} within {wait.timeout:g} s:"
-            f" {straggler.text}.\n{hint}"
+            f" {straggler.text}.\n{LONGER_TIMEOUT} Otherwise: {_hint(wait, straggler)}"
         )
         return Cause(
             "ExchangeTimeout",
@@ -586,31 +583,27 @@ def _first_warning_delay(straggler: Straggler) -> float:
     return WARN_AFTER
 
 
-def _fixes(wait: Wait, straggler: Straggler) -> list[str]:
+def _hint(wait: Wait, straggler: Straggler) -> str:
     """Suggest what to check if the straggler isn't just slow, for a warning or timeout error."""
     if straggler.state == "unreachable":
-        return [
+        return (
             f"Check that rank {straggler.rank}'s node is up and reachable from rank"
-            f" {straggler.prober}'s node. A rank can also be unresponsive because it's suspended,"
-            " holding the GIL, or sending a large tensor over a slow link."
-        ]
+            f" {straggler.prober}'s node. {reporting.see_docs('errors.md#lost-rank')}"
+        )
     if straggler.state == "held up":
-        return [
+        return (
             f"Those rank numbers refer to the other group. See the error on rank {straggler.rank}."
-        ]
+        )
     if straggler.state == "signaled":
-        return [
+        return (
             "If the handler calls a collective, set a flag there instead, and check it in the"
             " training loop."
-        ]
+        )
     if wait.payload:
-        return ["Check that rank's logs."]
+        return "Check that rank's logs."
     label = wait.label
-    fixes = fixes_for_missing_rank(label.description, label.position)
-    if label.description.is_backward:
-        # If the peer is still running, it may not have skipped this backward exchange at all. It
-        # could be stuck somewhere before its backward pass.
-        stuck = "Check whether that rank is blocked in a call that only some ranks make."
-        # List the more likely cause first. If there are unjoined exchanges, it's a missing join().
-        return [*fixes, stuck] if label.position.unjoined else [stuck, *fixes]
-    return fixes
+    hint = hint_for_missing_rank(label.description, label.position)
+    if label.description.is_backward and not label.position.unjoined:
+        # The user already calls join, so the peer is more likely stuck before its backward pass.
+        return f"Check whether that rank is blocked in a call that only some ranks make. {hint}"
+    return hint

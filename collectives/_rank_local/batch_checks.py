@@ -13,9 +13,8 @@ from torch import Tensor
 
 from .._operations.host_values import CallKey, gather_integers
 from .._protocol.plan import find_group
-from .._training.ddp import SAMPLES_HINT
 from .._training.initial_values import has_dense_values
-from .._utils.reporting import rank_error
+from .._utils.reporting import rank_error, see_docs
 from .._utils.values import checksum, leaves
 from ..errors import ExchangeMismatch
 from ..topology._group import full_group
@@ -56,23 +55,17 @@ def compare_batches(
         if selection.samples == "same" and not are_equal:
             problem = f'ranks {list(by_rank)} got different first batches, but samples="same"'
             hint = (
-                "Pass sampler=collectives.distributed_sampler(dataset, exchange,"
-                f" replicate={_replicate(selection)}) to every DataLoader, adding shuffle=False"
-                " for evaluation. In a custom loop, call sampler.set_epoch(epoch) to reshuffle."
-                " If you have a custom sampler or random augmentations, keep them, but give them a"
-                " separate generator with the same seed on these ranks, since the global RNG can"
-                " diverge later."
+                "They need the same sampler and the same random augmentations."
+                f" {see_docs('errors.md#different-samples')}"
             )
         elif selection.samples == "split" and are_equal and len(by_rank) == placement.num_shards:
             problem = f'ranks {list(by_rank)} got the same first batch, but samples="split"'
             hint = (
-                "If the ranks should split the dataset or stream, give each rank its own share. If"
-                " you use a DistributedSampler for that, a custom loop must call its set_epoch. If"
-                " you have a custom sampler, keep it and seed it differently on each rank."
+                "Give each rank an equal share of the indices or the stream."
+                f" {see_docs('errors.md#duplicate-samples')}"
             )
         else:
             continue
-        hint += f"\n{SAMPLES_HINT}"
         error = rank_error(exchange, "rank_local", problem, hint, kind=ExchangeMismatch)
         if not is_guess:
             raise error
@@ -101,19 +94,14 @@ def compare_evaluation_batches(batch: object, selection: Selection, exchange: Ex
         exchange, CallKey("compare_evaluation_batches"), [local_checksum], group
     )
     if len({value for value in checksums if value}) > 1:
+        replicate = "exchange.topology.axes" if selection.axis is None else repr(selection.axis)
         warnings.warn(
             f"rank_local: ranks {list(group.ranks)} got different evaluation batches, but"
             ' samples="same". Any output that combines their shards will be wrong. Pass'
             " sampler=collectives.distributed_sampler(dataset, exchange,"
-            f" replicate={_replicate(selection)}, shuffle=False) to the evaluation DataLoader as"
-            " well.",
+            f" replicate={replicate}, shuffle=False) to the evaluation DataLoader as well.",
             stacklevel=1,
         )
-
-
-def _replicate(selection: Selection) -> str:
-    """Return the code for a ``replicate=`` argument that gives every shard the same samples."""
-    return "exchange.topology.axes" if selection.axis is None else repr(selection.axis)
 
 
 def _batch_checksum(batch: object, selection: Selection) -> int:

@@ -18,7 +18,7 @@ from .._training.coordination import is_equal_across_ranks
 from .._training.ddp import needs_ddp, shared_parameters, shared_tensors
 from .._training.initial_values import buffer_checksums, find_differing, tensor_checksums
 from .._utils.autograd_graph import protect
-from .._utils.reporting import RankAndSize, abbreviate, at_rank, rank_error
+from .._utils.reporting import RankAndSize, abbreviate, at_rank, rank_error, see_docs
 from .._utils.torch_internals import after_backward, backward_pass_id, running_node
 from ..errors import ContextError
 from . import gradients
@@ -419,12 +419,9 @@ def warn_if_drifted(selection: Selection, exchange: Exchange) -> None:
         warnings.warn(
             f"rank_local: the shared parameters differ across ranks ({abbreviate(differing)}), and"
             " checkpoints will only contain rank 0's values."
-            "\n- The usual cause is PyTorch's clip_grad_norm_, which only sees one rank's shard."
-            " Use gradient_clip_val=, clip_gradients() or rank_local_parameters.clip_grad_norm_"
-            " instead."
-            "\n- In a custom training loop, also make sure to wrap the model in DDP and to pass"
-            " any GradScaler to rank_local_parameters.sync_scaler."
-            "\n- If these parameters are meant to differ, pass them to rank_local as well.",
+            " Replace PyTorch's clip_grad_norm_, which only sees one rank's shard, with"
+            " gradient_clip_val=, clip_gradients() or rank_local_parameters.clip_grad_norm_."
+            f" {see_docs('errors.md#drifting-parameters')}",
             stacklevel=1,
         )
 
@@ -442,10 +439,7 @@ def _warn_if_placeholder(where: Ranked, loss: Tensor) -> None:
     warnings.warn(
         f"rank_local: the loss looks like a placeholder {at_rank(where)}, but gradients are"
         f" averaged over all {where.size} ranks. If the per-rank losses are meant to be summed"
-        " (e.g. for pipeline stages or tiles), your gradients will be too small. Return"
-        " exchange.all_reduce(own_loss) on all ranks, with own_loss set to a zero tensor on ranks"
-        " that don't have a loss, and don't multiply it by the number of ranks. If your mesh has a"
-        " data axis, pass the other axes as axis=. If you do want the mean, you can ignore this"
-        " warning.",
+        " (e.g. for pipeline stages), your gradients will be too small."
+        f" {see_docs('errors.md#placeholder-loss')}",
         stacklevel=1,
     )

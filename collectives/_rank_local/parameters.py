@@ -9,8 +9,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
-from .._training.ddp import SAMPLES_HINT
-from .._utils.reporting import at_rank
+from .._utils.reporting import at_rank, see_docs
 from ..errors import ArgumentError, ContextError
 from ..exchange import Exchange
 from .checkpoint_file import read_file, write_file
@@ -121,7 +120,8 @@ def rank_local(
     if samples not in ("split", "same", "own"):
         raise ArgumentError(
             f'rank_local: expected samples= to be "split", "same" or "own", got {samples!r}.'
-            f" {SAMPLES_HINT}"
+            " Your loaders have to match your choice."
+            f" {see_docs('howto/per_rank_weights.md#which-samples-each-rank-needs')}"
         )
     try:
         dims = {name: operator.index(dim) for name, dim in dict(dims or {}).items()}
@@ -270,7 +270,10 @@ class RankLocalParameters:
         norm = self._local_state.grad_hooks.total_norm(parameters, float(norm_type))
         if error_if_nonfinite and not norm.isfinite():
             where = at_rank(self._local_state.exchange)
-            raise RuntimeError(f"The total norm of the gradients is non-finite {where}")
+            raise RuntimeError(
+                f"The total norm of the gradients is non-finite {where}. If a gradient scaler"
+                " skips these steps for you, pass error_if_nonfinite=False."
+            )
         nn.utils.clip_grads_with_norm_(parameters, max_norm, norm)
         return norm
 

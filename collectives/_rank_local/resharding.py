@@ -32,7 +32,7 @@ import torch
 from torch import Tensor
 
 from .._operations.host_values import CallKey, gather_json
-from .._utils.reporting import rank_error
+from .._utils.reporting import rank_error, see_docs
 from .._utils.torch_internals import state_dict_metadata, with_metadata
 from ..errors import CheckpointError
 from .provenance import without_provenance
@@ -338,11 +338,8 @@ class Resharder:
 
 
 BY_SHARD_HINT = (
-    "To fix this, do one of the following:"
-    "\n- Resume on the same number of ranks that saved this checkpoint."
-    "\n- Read the individual shards with read_checkpoint(path)."
-    "\n- If concatenating the shards in rank order gives the full tensors, you can merge them: pass"
-    " dims= to rank_local, resume on the original number of ranks, and save again."
+    "Resume on the same number of ranks that saved this checkpoint."
+    f" {see_docs('howto/per_rank_weights.md#checkpoints')}"
 )
 
 

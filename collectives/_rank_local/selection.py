@@ -11,7 +11,7 @@ from torch import distributed as dist
 
 from .._operations.host_values import CallKey, gather_json
 from .._training.ddp import named_tensors
-from .._utils.reporting import abbreviate, rank_error
+from .._utils.reporting import abbreviate, rank_error, see_docs
 from .._utils.torch_internals import (
     ignored_by_ddp,
     is_fsdp_or_zero_module,
@@ -196,12 +196,14 @@ class Selection:
         """Raise if a rank-local tensor has no data, or would be treated as replicated."""
         for key, x in self.tensors().items():
             if nn.parameter.is_lazy(x) or x.is_meta:
-                problem = f"{key} is lazy or on the meta device"
+                problem = f"{key} is on the meta device"
                 hint = (
-                    "Run a forward pass to materialize a lazy module. For a meta module, call"
-                    " to_empty() on that module only, then initialize or load its weights and all"
-                    " of its buffers. Non-persistent buffers aren't in a state_dict."
+                    "Call to_empty() on that module only, then initialize or load its weights and"
+                    " all of its buffers. Non-persistent buffers aren't in a state_dict."
                 )
+                if nn.parameter.is_lazy(x):
+                    problem = f"{key} is lazy"
+                    hint = "Run a forward pass to materialize it first."
                 raise rank_error(exchange, self.operation, problem, hint)
         for key, inner in self.module.named_modules():
             syncs_all_ranks = isinstance(inner, nn.SyncBatchNorm) and inner.process_group is None
@@ -221,8 +223,8 @@ class Selection:
                 )
                 hint = (
                     "Use DDP instead, and carry over any optimizer, scheduler and clipping settings"
-                    " from a DeepSpeed config. For per-rank weights under FSDP2, see"
-                    " docs/howto/per_rank_weights.md."
+                    " from a DeepSpeed config. FSDP2 has its own way to keep per-rank weights."
+                    f" {see_docs('howto/per_rank_weights.md#large-models-experts-with-fsdp2')}"
                 )
                 raise rank_error(exchange, self.operation, problem, hint, kind=ContextError)
 
@@ -240,10 +242,8 @@ class Selection:
                 self.operation,
                 f"DDP overwrote {abbreviate(copied)} with rank 0's values",
                 f"Call {self.operation} on the entire module that DDP will wrap. Do this after"
-                " compiling or wrapping any submodules, but before wrapping the module in DDP. Note"
-                " that rank_local takes the paths of submodules, whereas independent_replicas gives"
-                " each rank its own copy of everything. With Fabric, pass"
-                " strategy=RankLocalStrategy() (from adapters.fabric).",
+                " compiling or wrapping any submodules, but before wrapping the module in DDP. With"
+                " Fabric, pass strategy=RankLocalStrategy() (from adapters.fabric).",
                 kind=ContextError,
             )
 

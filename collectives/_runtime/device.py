@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import torch
 
+from .._utils.reporting import see_docs
 from ..errors import ContextError
 
 
@@ -57,12 +58,7 @@ def pick_device(local_rank: int | None, requested: torch.device | None = None) -
     if local_rank is None or local_rank >= count:
         raise ContextError(
             f"cannot select a device: expected a local rank below {count} (the number of visible"
-            f" {kind} devices), got {local_rank}.\n"
-            "To fix this, do one of the following:\n"
-            "- Make as many devices visible as there are processes on this node.\n"
-            "- If your launcher doesn't provide a local rank, give each process its own LOCAL_RANK"
-            " or pass its own device index to the adapter.\n"
-            "- Start fewer processes per node. This reduces the world size, and with it the global"
-            " batch size."
+            f" {kind} devices), got {local_rank}. Each process needs its own device and LOCAL_RANK."
+            f" {see_docs('errors.md#no-device')}"
         )
     return torch.device(kind, local_rank)

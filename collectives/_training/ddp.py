@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from torch import Tensor, nn
 
-from .._utils.reporting import abbreviate, rank_error
+from .._utils.reporting import abbreviate, rank_error, see_docs
 from .._utils.torch_internals import ignored_by_ddp
 from ..errors import ExchangeMismatch
 from .coordination import find_mismatched_items
@@ -15,17 +15,6 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from ..exchange import Exchange
-
-SAMPLES_HINT = (
-    "Choose samples= based on what the ranks need:"
-    '\n- "same" if they work on the same batch, e.g. pipeline stages or tensor parallelism. You'
-    " also have to make their loaders yield the same batches."
-    '\n- "split" if each rank brings its share of one dataset, e.g. for experts.'
-    '\n- "own" if each rank has its own dataset. The batches won\'t be checked. Pass'
-    " use_distributed_sampler=False to the Trainer or to fabric.setup_dataloaders."
-    "\nIf your mesh has a data-parallel axis, also pass the sharded axis to rank_local as axis=."
-    " See docs/howto/per_rank_weights.md."
-)
 
 
 def named_tensors(module: nn.Module) -> list[tuple[str, Tensor]]:
@@ -70,8 +59,7 @@ def check_same_tensors(tensors: Mapping[str, Tensor], exchange: Exchange) -> Non
             "DDP",
             f"only some ranks have {abbreviate(differing)}, but DDP would copy these tensors from"
             " rank 0 and average their gradients",
-            "If the ranks should have the same model, build it the same way on all of them."
-            " Otherwise, pass every per-rank module or tensor to rank_local, including any that"
-            f" have the same name and shape on all ranks. {SAMPLES_HINT}",
+            "If each rank should have its own weights, pass all of its per-rank modules to"
+            f" rank_local. {see_docs('errors.md#different-modules')}",
             kind=ExchangeMismatch,
         )

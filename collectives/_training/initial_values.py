@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from .._utils.reporting import abbreviate
+from .._utils.reporting import abbreviate, see_docs
 from .._utils.values import checksum
 from .coordination import find_mismatched_items, is_equal_across_ranks
 from .ddp import shared_parameters, shared_tensors
@@ -51,12 +51,8 @@ def warn_if_initial_values_differ(values: InitialValues, exchange: Exchange) -> 
     if differing and exchange.rank == 0:
         warnings.warn(
             f"fit: DDP will overwrite {abbreviate(differing)} with rank 0's values. They differ"
-            " across ranks even though all ranks use the same seed.\n"
-            "- For per-rank weights (e.g. a head sharded by class), use rank_local().\n"
-            "- For per-rank constants (e.g. a tile of a mask), use a plain attribute instead of a"
-            " buffer.\n"
-            "- If you want rank 0's values (e.g. only rank 0 loads pretrained weights, or the"
-            " model was built before seeding or with torch.empty), you can ignore this warning.",
+            " across ranks even though all ranks use the same seed. If each rank should keep its"
+            f" own weights, use rank_local(). {see_docs('errors.md#different-modules')}",
             stacklevel=1,
         )
 

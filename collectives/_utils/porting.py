@@ -2,24 +2,28 @@
 
 from __future__ import annotations
 
-import dis
-import re
+import ast
+import inspect
+import linecache
+import sys
+import traceback
 import warnings
+from collections.abc import Callable, Iterable
 from types import CodeType
 from typing import cast
 
 import torch
 
 from .call_site import CallSite, find_call_site
+from .reporting import see_docs
 
-# Matches the functions that create a tensor, such as torch.zeros, x.new_empty and x.clone.
-_FACTORY = re.compile(r"(new_)?(zeros|ones|empty|full|[tT]ensor|arange|randn?|clone)(_like)?")
+# The tensor methods that can return the same memory, which torch.distributed would write through.
+_ALIASES = {"contiguous", "detach", "flatten", "reshape", "squeeze", "to", "unsqueeze", "view"}
 
 _USE_PERMUTE = (
     "Make the same call on both ranks instead: received = permute(x, [(src, dst)]). The receiver"
     " passes its buffer as x and gets the data as the return value, while the sender gets zeros."
-    " If every rank sends to a neighbor, use shift or exchange instead. A Ring wraps around unless"
-    " you create it with periodic=False."
+    f" {see_docs('howto/porting.md#send-recv-and-p2pop')}"
 )
 _REPLACEMENTS = {
     "send": _USE_PERMUTE,
@@ -27,6 +31,18 @@ _REPLACEMENTS = {
     "isend": _USE_PERMUTE,
     "irecv": _USE_PERMUTE,
     "barrier": "To wait for all ranks, call all_reduce(torch.zeros(1)).",
+}
+# People tend to just delete a rejected keyword, so this is our one chance to explain a difference.
+_FOREIGN_KEYWORDS = {
+    "sync_grads": (
+        "This call is always differentiable, so detach x for sync_grads=False. Unlike Lightning's"
+        " all_gather, ours concatenates, so pass x[None] to stack."
+    ),
+    "reduce_op": "Pass op= instead. Unlike Fabric's all_reduce, ours sums by default.",
+    "group": (
+        "An Exchange gets its group from the adapter, so pass group= there. Any rank that you pass"
+        " to its operations is then a rank in that group."
+    ),
 }
 
 # The call sites that we've already looked at. Hashing a code object is slow, so the keys use its
@@ -40,17 +56,26 @@ def reject_omitted_operation(owner: str, name: str) -> None:
         raise AttributeError(f"{owner} has no {name}. {_REPLACEMENTS[name]}")
 
 
+def explain_keywords(
+    error: TypeError, function: Callable[..., object], used: Iterable[str]
+) -> None:
+    """Add a hint to ``error`` for each keyword in ``used`` that only other libraries accept."""
+    accepted = inspect.signature(function).parameters
+    for name in used:
+        if name in _FOREIGN_KEYWORDS and name not in accepted:
+            error.args = (f"{str(error).removesuffix('.')}. {_FOREIGN_KEYWORDS[name]}",)
+
+
 def warn_if_discarded(function: str) -> None:
     """Warn if the user's call to ``function`` is a bare statement, like ``ring.all_reduce(x)``."""
     site = _find_new_call_site()
     if site is not None and _discards_result(site, function):
         message = (
             f"{function}: the result is unused, and unlike in torch.distributed, it isn't written"
-            " into the input. Use the return value on the ranks that receive data. To update x in"
-            " place with the result of all_reduce or broadcast, call x.copy_(result). If you don't"
-            " need the result, assign it to _."
+            " into the input. Use the return value. To update x in place after all_reduce or"
+            " broadcast, call x.copy_(result). If you don't need the result, assign it to _."
         )
-        warnings.warn_explicit(message, UserWarning, site.filename, site.line)
+        _warn_at(site, message)
 
 
 def warn_about_list(function: str) -> None:
@@ -63,7 +88,7 @@ def warn_about_list(function: str) -> None:
             " with sizes=[len(x) for x in tensors], which returns a single tensor. If you do want"
             " to split each tensor, pass a tuple."
         )
-        warnings.warn_explicit(message, UserWarning, site.filename, site.line)
+        _warn_at(site, message)
 
 
 def _find_new_call_site() -> CallSite | None:
@@ -78,38 +103,45 @@ def _find_new_call_site() -> CallSite | None:
     return site
 
 
+def _warn_at(site: CallSite, message: str) -> None:
+    """Warn from the user's frame, so that a filter can match their module."""
+    stack = [frame.f_code for frame, _ in traceback.walk_stack(sys._getframe())]
+    warnings.warn(message, stacklevel=stack.index(cast("CodeType", site.code)) + 1)
+
+
 def _discards_result(site: CallSite, function: str) -> bool:
     """Return whether the statement at ``site`` calls ``function`` and throws the result away.
 
-    We read the bytecode, since the source isn't always available. Here's ``ring.all_reduce(x)``,
-    with the depth of the stack after each instruction::
-
-        LOAD_FAST   ring         1
-        LOAD_ATTR   all_reduce   2
-        LOAD_FAST   x            3
-        CALL                     1
-        POP_TOP                  0
-
-    If the bytecode looks any different, we return ``False``.
+    Returns ``False`` if the source isn't available.
     """
-    instructions = list(dis.get_instructions(cast("CodeType", site.code)))
-    executed = [each for each in instructions if each.offset <= site.offset]
-    if instructions[len(executed)].opname != "POP_TOP":
+    try:
+        module = ast.parse("".join(linecache.getlines(site.filename)))
+    except Exception:  # noqa: BLE001 - A warning is never worth stopping the job.
         return False
+    line = site.line
+    for node in ast.walk(module):
+        if not isinstance(node, ast.Expr) or not node.lineno <= line <= (node.end_lineno or 0):
+            continue
+        if node is module.body[-1]:  # A notebook displays the value of a cell's last statement.
+            return False
+        match node.value:
+            case ast.Call(ast.Name(name) | ast.Attribute(attr=name)) if name == function:
+                return not _is_barrier(node.value)
+    return False
 
-    is_called_directly = False
-    num_calls = 0
-    depth = 1
-    for instruction in reversed(executed):
-        name = str(instruction.argval)
-        num_calls += instruction.opname.startswith("CALL")
-        is_attribute = instruction.opname in ("LOAD_ATTR", "LOAD_METHOD")
-        if num_calls > 1 and is_attribute and _FACTORY.fullmatch(name):
-            return False  # A temporary input, as in the barrier all_reduce(torch.zeros(1)).
-        # Deeper in the stack, the function is only an argument, as in ys.extend(map(function, xs)).
-        if name == function and depth <= 2:
-            is_called_directly = True
-        depth -= dis.stack_effect(instruction.opcode, instruction.arg)
-        if depth <= 0:  # This is the statement's first instruction.
-            break
-    return is_called_directly
+
+def _is_barrier(node: ast.expr) -> bool:
+    """Return whether a call's input is a temporary, as in ``all_reduce(torch.zeros(1))``."""
+    match node:
+        case ast.Call(ast.Attribute(ast.Call() as started, "wait")):
+            return _is_barrier(started)
+        case ast.Call(args=[argument, *_]):
+            return _is_temporary(argument)
+    return False
+
+
+def _is_temporary(node: ast.expr) -> bool:
+    match node:
+        case ast.Call(ast.Attribute(tensor, method)) if method in _ALIASES:
+            return _is_temporary(tensor)
+    return isinstance(node, ast.Call | ast.Constant)

@@ -71,14 +71,19 @@ def rank_error(
         where: Anything with a ``rank`` and a ``size``, such as an Exchange.
         operation: The call that failed, by the name the user knows it by.
         problem: What went wrong, with the values. Start in lowercase and omit the final period.
-        hint: How to fix it, in full sentences. For three or more fixes, use a list with one per
-            line, starting with the most likely.
+        hint: The most likely fix, in full sentences and at most 60 words. Put other causes in
+            ``docs/errors.md``, and end with a :func:`see_docs` pointer to their section.
         kind: The exception class.
     """
     message = f"{operation}: {problem} {at_rank(where)}"
     if hint:
         message = f"{message}. {hint}"
     return kind(message)
+
+
+def see_docs(target: str) -> str:
+    """Return the last sentence of a message that points to a page, e.g. ``errors.md#gradcheck``."""
+    return f"See docs/{target}."
 
 
 def abbreviate(names: Sequence[str]) -> str:

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any, TypeVar, cast
 
 from ..errors import ExchangeError
+from .porting import explain_keywords
 
 F = TypeVar("F", bound=Callable[..., object])
 
@@ -30,13 +31,19 @@ _OUR_PATHS = (
 
 
 def short_traceback(function: F) -> F:
-    """Decorate an entry point to remove our frames from any ``ExchangeError`` that it raises."""
+    """Decorate an entry point to remove our frames from any ``ExchangeError`` that it raises.
+
+    It also explains keywords that were left over from another library, such as ``sync_grads=``.
+    """
 
     def entry_point(*args: Any, **kwargs: Any) -> object:
         try:
             return function(*args, **kwargs)
         except ExchangeError as error:
             hide_internal_frames(error)
+            raise
+        except TypeError as error:
+            explain_keywords(error, function, kwargs)
             raise
 
     # Give each entry point its own code object, since Dynamo's recompile limit applies per code

@@ -9,7 +9,7 @@ from torch import Tensor
 
 from .._group_exchanges import check_exchange_or_group, find_exchange
 from .._utils.precision import HALF_DTYPES
-from .._utils.reporting import describe_argument, rank_error
+from .._utils.reporting import describe_argument, rank_error, see_docs
 from ..topology.mesh import reject_axis_numbers
 
 if TYPE_CHECKING:
@@ -111,10 +111,8 @@ def _check_rows(exchange: Exchange, x: object) -> None:
     if not isinstance(x, Tensor) or x.dim() == 0:
         problem = f"x must be a tensor with a batch dimension, got {describe_argument(x)}"
         hint = (
-            "Pass one value per sample, such that their mean is your loss. For cross_entropy with"
-            " class indices, use reduction='none' and pass mask=labels != ignore_index. If it also"
-            " has weight=, divide the result by the global_mean of weight[labels * mask], using"
-            " the same mask."
+            "Pass one value per sample, such that their mean is your loss."
+            f" {see_docs('errors.md#mean-of-a-scalar')}"
         )
         raise rank_error(exchange, _NAME, problem, hint)
 

@@ -25,8 +25,8 @@ from ._core import (
     group_along,
     leaves,
     rank_error,
+    see_docs,
 )
-from .axes import spans_subgroup
 from .capture import captured_generator
 
 if TYPE_CHECKING:
@@ -85,39 +85,12 @@ def check_same_sample(
     """Raise ``ExchangeMismatch`` on all ranks along ``axes`` if their batches differ."""
     if is_replicated(tensors, exchange, axes, operation, **options):
         return
-    replicate: object = tuple(axes)
-    if len(axes) == 1:
-        replicate = group_along(exchange.topology, exchange.rank, axes, operation).axis_name
-    sampler = f"Pass sampler=distributed_sampler(dataset, exchange, replicate={replicate!r})"
-    if spans_subgroup(exchange):
-        sampler = (
-            "Create a distributed_sampler with an Exchange over all ranks (e.g."
-            " Exchange.from_device_mesh(mesh) for the full mesh), and set replicate= to the axes"
-            " whose ranks share a sample. Pass that sampler"
-        )
     raise rank_error(
         exchange,
         operation,
         "the ranks that should be splitting one sample got different samples",
-        f"{sampler} to every DataLoader. The sampler shuffles unless you give it shuffle=False, and"
-        " replicate= must list every axis whose ranks share a sample. Seed anything random by"
-        " data-parallel replica, so that the seed is the same on these ranks but differs across"
-        " replicas. Depending on your setup:\n"
-        "- With a transformers Trainer or a subclass, create the Exchange with"
-        f" HFTrainerAdapter(trainer, replicate={replicate!r}) instead.\n"
-        "- In a custom training loop with accelerate, use HFTrainerAdapter(accelerator,"
-        f" replicate={replicate!r}, model=model), and convert the model before"
-        " accelerator.prepare().\n"
-        "- In any other custom training loop, call sampler.set_epoch(epoch) to reshuffle.\n"
-        "- If you have a custom sampler (e.g. a weighted one), keep it, but shard and seed it by"
-        " data-parallel replica instead of by rank.\n"
-        "- For random augmentations in DataLoader workers, pass"
-        " generator=torch.Generator().manual_seed(sampler.rank) to the DataLoader. Also remove"
-        " workers=True from Lightning's seed_everything(), since it seeds each rank's workers"
-        " differently.\n"
-        "- For random augmentations without workers, seed torch, NumPy and random by replica.\n"
-        "- Sample any noise or timesteps from a torch.Generator that's seeded by replica. Create"
-        " it once, not in every step. For a diffusers pipeline, pass it as generator=.",
+        "They need the same sampler and the same random augmentations."
+        f" {see_docs('errors.md#different-samples')}",
         kind=ExchangeMismatch,
     )
 

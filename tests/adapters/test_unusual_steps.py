@@ -24,7 +24,7 @@ from adapters.lightning import LightningAdapter
 from collectives import Exchange, Mesh, Ring
 from collectives._network import status_probe
 from tests.support import accelerator
-from tests.support.docs import ROOT, blocks
+from tests.support.docs import ROOT, advice_for, blocks
 from tests.support.lightning_runners import make_runtime
 from tests.support.rank_local_jobs import assert_same, batches, linear, loader
 
@@ -301,9 +301,9 @@ def step_of_guide(containing: str) -> Any:
 
 
 ADVICE = {
-    "fine-tuning": "create LightningAdapter(self) in the outermost LightningModule",
+    "fine-tuning": "Create LightningAdapter(self) in the outermost LightningModule",
     "shared exchange": "zero = exchange.join(torch.zeros(()))",
-    "kept loss": "call join on it as soon as you compute it, even with a Trainer",
+    "kept loss": "A step has multiple backward passes",
 }
 
 
@@ -330,7 +330,7 @@ def test_waiting_rank_names_the_missing_join(
         )
     with pytest.raises(RuntimeError):
         make_trainer().fit(model, loader(rank))
-    assert ADVICE[case] in (tmp_path / "warning").read_text()
+    assert ADVICE[case] in advice_for((tmp_path / "warning").read_text())
 
 
 @pytest.mark.slow

@@ -3,13 +3,16 @@
 A hint that only gets rid of the error isn't good enough, because the error may be the only thing
 that keeps a user from getting a wrong result. So each row of ``HINTS`` has a program with a
 mistake, the words of the hint that it gets, and the program after following those words literally.
+The words can be in the message itself or in the section of the docs that it points to.
 """
 
 from __future__ import annotations
 
 import re
+import statistics
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import cache
 from typing import Any, cast
 
 import pytest
@@ -21,6 +24,7 @@ from torch.utils.data import DataLoader, DistributedSampler, random_split
 from collectives import (
     Adapter,
     Exchange,
+    Graph,
     Mesh,
     Ring,
     Schedule,
@@ -30,9 +34,11 @@ from collectives import (
     gather_samples,
     rank_local,
 )
+from collectives.errors import CollectivesError
 from collectives.nn import ClipLoss, global_mean, gradient_cache
 from collectives.parallel import from_local, local_map, to_local
 from collectives.testing import simulate
+from tests.support.docs import advice_for
 
 UNEVEN = (3, 1, 2)
 EVEN = (2, 2, 2)
@@ -47,7 +53,7 @@ class Hint:
 
     Args:
         mistake: A program that raises an error or a warning, in the forward or backward pass.
-        words: The part of the message that says what to do.
+        words: The part of the message or its section that says what to do.
         fixed: The program after doing exactly that.
         single_process: What the user meant, in plain PyTorch. It takes every rank's batch and
             returns every rank's result.
@@ -100,14 +106,14 @@ HINTS["same_shapes_with_uneven_batches"] = Hint(
     mistake=lambda ring, x: info_nce(
         x, ring.all_gather(x, shapes="same"), ring.rank * len(x)
     ).mean(),
-    words=f"remove it to allow uneven sizes.\nWith uneven sizes, {UNEVEN_SIZES}",
+    words="Remove any shapes='same'",
     fixed=uneven_info_nce,
     single_process=global_info_nce,
 )
 
 HINTS["shift_of_uneven_batches"] = Hint(
     mistake=lambda ring, x: ring.shift(x).square().mean(0),
-    words=f"Pass shapes='discover' to shift on all ranks. With uneven sizes, {UNEVEN_SIZES}",
+    words="Pass shapes='discover' to shift on all ranks. With uneven sizes, your loss may also",
     fixed=lambda ring, x: global_mean(ring.shift(x, shapes="discover").square(), ring),
     single_process=lambda batches: [torch.cat(batches).square().mean(0)] * 3,
 )
@@ -117,6 +123,40 @@ HINTS["mean_of_uneven_batches"] = Hint(
     words="use collectives.nn.global_mean, with the same Exchange",
     fixed=lambda ring, x: global_mean(x, ring),
     single_process=lambda batches: [torch.cat(batches).mean(0)] * 3,
+)
+
+
+def token_losses(x: Tensor) -> Tensor:
+    """Return a ``(batch, tokens)`` tensor whose length depends on the batch."""
+    return x[:, : len(x)].square()
+
+
+def mean_over_tokens(ring: Exchange, x: Tensor) -> Tensor:
+    losses = token_losses(x)
+    return global_mean(losses, ring, mask=torch.ones_like(losses, dtype=torch.bool))
+
+
+HINTS["mean_of_tokens_with_different_lengths"] = Hint(
+    mistake=lambda ring, x: global_mean(token_losses(x), ring),
+    words="For token losses, pass it a (batch, tokens) mask",
+    fixed=mean_over_tokens,
+    single_process=lambda batches: (
+        [torch.cat([token_losses(x).flatten() for x in batches]).mean()] * 3
+    ),
+)
+
+
+def mean_of_optional_metric(ring: Exchange, x: Tensor) -> Tensor:
+    total, count = ring.all_reduce((x.sum(), x.numel()))
+    return total / count
+
+
+HINTS["metric_that_one_rank_is_missing"] = Hint(
+    mistake=lambda ring, x: ring.all_reduce({"metric": x.mean()} if len(x) else {}, "mean"),
+    words="Zeros would change a mean, so reduce a sum and a count instead, and divide them",
+    fixed=mean_of_optional_metric,
+    single_process=lambda batches: [torch.cat(batches).mean()] * 3,
+    batch_sizes=(3, 0, 2),
 )
 
 
@@ -147,6 +187,14 @@ HINTS["topology_of_another_size"] = Hint(
     batch_sizes=EVEN,
 )
 
+HINTS["ring_of_another_size"] = Hint(
+    mistake=lambda ring, x: shift_along_line(ring, x, Ring(4)),
+    words="To fit any group, use Exchange(Ring, adapter)",
+    fixed=lambda ring, x: shift_along_line(ring, x, Ring),
+    single_process=lambda batches: [batches[rank - 1] for rank in range(3)],
+    batch_sizes=EVEN,
+)
+
 HINTS["each_rank_lists_only_its_pair"] = Hint(
     mistake=lambda ring, x: ring.permute(x, [(ring.rank, (ring.rank + 1) % 3)]),
     words="make one permute call that lists every rank's (src, dst) pair",
@@ -172,14 +220,14 @@ def backward_on_first_rank(ring: Exchange, x: Tensor) -> None:
 
 def loss_on_first_rank(ring: Exchange, x: Tensor) -> Tensor:
     loss = ring.all_gather(x).square().sum()
-    return loss if ring.rank == 0 else torch.zeros(())
+    return loss if ring.rank == 0 else 0 * loss
 
 
 HINTS["backward_on_one_rank"] = Hint(
     mistake=backward_on_first_rank,
-    words="A rank whose loss shouldn't count can use torch.zeros(())",
+    words="If a rank's loss shouldn't count, multiply that loss by 0",
     fixed=loss_on_first_rank,
-    single_process=lambda batches: [torch.cat(batches).square().sum(), *torch.zeros(2)],
+    single_process=lambda batches: [torch.cat(batches).square().sum(), *torch.zeros(2).double()],
 )
 
 
@@ -303,6 +351,31 @@ HINTS["scatter_a_scalar"] = Hint(
     words="To copy a tensor to all ranks instead of splitting it, use broadcast",
     fixed=lambda ring, x: ring.broadcast(x.sum(), 0),
     single_process=lambda batches: [batches[0].sum()] * 3,
+)
+
+
+HINTS["reduce_scatter_a_scalar"] = Hint(
+    mistake=lambda ring, x: ring.reduce_scatter(x.sum()),
+    words="To get the result on all ranks, use all_reduce",
+    fixed=lambda ring, x: ring.all_reduce(x.sum()),
+    single_process=lambda batches: [torch.cat(batches).sum()] * 3,
+)
+
+CYCLE = [(0, 1), (1, 2), (2, 0)]
+
+HINTS["shift_on_a_graph"] = Hint(
+    mistake=lambda ring, x: Exchange(Graph(3, CYCLE), ring._adapter).shift(x),
+    words="To send to specific ranks, use permute",
+    fixed=lambda ring, x: Exchange(Graph(3, CYCLE), ring._adapter).permute(x, CYCLE),
+    single_process=lambda batches: [batches[rank - 1] for rank in range(3)],
+    batch_sizes=EVEN,
+)
+
+HINTS["average_of_integers"] = Hint(
+    mistake=lambda ring, x: ring.neighbor_all_reduce(torch.tensor(len(x))),
+    words="To average it, pass x.float()",
+    fixed=lambda ring, x: ring.neighbor_all_reduce(torch.tensor(len(x)).float()),
+    single_process=lambda _: [torch.tensor(UNEVEN).float().mean()] * 3,
 )
 
 
@@ -468,8 +541,7 @@ def pipeline_errors(ring: Exchange, x: Tensor) -> Tensor:
 
 HINTS["pipeline_stages_need_the_same_samples"] = Hint(
     mistake=lambda ring, _: rank_local(make_stage(ring.rank), ring, "weight"),
-    words='"same" if they work on the same batch, e.g. pipeline stages or tensor parallelism. You'
-    " also have to make their loaders yield the same batches",
+    words='sampler=collectives.distributed_sampler(dataset, self.exchange, replicate="ring")',
     fixed=pipeline_errors,
     single_process=lambda batches: [24 * torch.cat(batches) - torch.cat(batches).sin()] * 3,
 )
@@ -508,7 +580,7 @@ def run_meta_expert(ring: Exchange, x: Tensor, *, materialize: bool) -> Tensor:
 
 HINTS["rank_local_module_on_the_meta_device"] = Hint(
     mistake=lambda ring, x: run_meta_expert(ring, x, materialize=False),
-    words="call to_empty() on that module only, then initialize or load its weights",
+    words="Call to_empty() on that module only, then initialize or load its weights",
     fixed=lambda ring, x: run_meta_expert(ring, x, materialize=True),
     single_process=lambda batches: [2 * (rank + 2) * x for rank, x in enumerate(batches)],
 )
@@ -647,6 +719,38 @@ HINTS["zero_padding_on_a_ring"] = Hint(
     single_process=on_full(lambda x: sum_of_three_rows(nn.functional.pad(x, (0, 0, 1, 1)))),
 )
 
+HINTS["fill_on_a_ring"] = Hint(
+    mistake=lambda ring, x: ring.shift(x, -1, fill=-100),
+    words="To fill the ends, use a topology with periodic=False",
+    fixed=lambda ring, x: line_of(ring).shift(x, -1, fill=-100),
+    single_process=lambda batches: [*batches[1:], torch.full_like(batches[0], -100)],
+    batch_sizes=EVEN,
+)
+
+HINTS["leftover_sync_grads"] = Hint(
+    mistake=lambda ring, x: ring.all_gather(x, sync_grads=True).mean(0),  # type: ignore[call-overload]
+    words="ours concatenates, so pass x[None] to stack",
+    fixed=lambda ring, x: ring.all_gather(x[None]).mean(0),
+    single_process=lambda batches: [torch.stack(batches).mean(0)] * 3,
+    batch_sizes=EVEN,
+)
+
+HINTS["leftover_reduce_op"] = Hint(
+    mistake=lambda ring, x: ring.all_reduce(x, reduce_op="mean"),  # type: ignore[call-overload]
+    words="Pass op= instead. Unlike Fabric's all_reduce, ours sums by default",
+    fixed=lambda ring, x: ring.all_reduce(x, op="mean"),
+    single_process=lambda batches: [torch.stack(batches).mean(0)] * 3,
+    batch_sizes=EVEN,
+)
+
+HINTS["gather_into_a_list"] = Hint(
+    mistake=lambda ring, x: ring.all_gather([torch.empty_like(x)] * 3, x),  # type: ignore[call-overload]
+    words="use all_gather(x[None]).unbind()",
+    fixed=lambda ring, x: torch.cat(ring.all_gather(x[None]).unbind(), dim=1),
+    single_process=lambda batches: [torch.cat(batches, dim=1)] * 3,
+    batch_sizes=EVEN,
+)
+
 HINTS["receive_without_a_template"] = Hint(
     mistake=lambda ring, x: ring.permute(None if ring.rank else x, [(0, 1)]),
     words="pass shapes='discover' on both ranks",
@@ -708,13 +812,34 @@ def run_step(
     return result, x.grad
 
 
+@cache  # A warning is only issued once for each line.
+def message_for(name: str) -> str:
+    hint = HINTS[name]
+    with pytest.raises((CollectivesError, TypeError, UserWarning)) as caught:
+        simulate(len(hint.batch_sizes), run_step, hint.mistake, hint.batch_sizes)
+    return str(caught.value)
+
+
+def count_words(message: str) -> int:
+    """Count a message's words, except in the indented lines that list each rank's call."""
+    return len(
+        re.sub(r"\n +.*rank \d (is in|is waiting|has finished|calls).*", "", message).split()
+    )
+
+
+@pytest.mark.filterwarnings("error")
+def test_messages_can_be_read_at_a_glance() -> None:
+    lengths = {name: count_words(message_for(name)) for name in HINTS}
+    assert {name: length for name, length in lengths.items() if length > 80} == {}
+    assert statistics.median(lengths.values()) <= 45
+
+
 @pytest.mark.filterwarnings("error")
 @pytest.mark.parametrize("name", HINTS)
 def test_following_the_hint_matches_a_single_process(name: str) -> None:
     hint = HINTS[name]
     world_size = len(hint.batch_sizes)
-    with pytest.raises(Exception, match=re.escape(hint.words)):
-        simulate(world_size, run_step, hint.mistake, hint.batch_sizes)
+    assert hint.words in advice_for(message_for(name))
 
     results, grads = zip(*simulate(world_size, run_step, hint.fixed, hint.batch_sizes), strict=True)
 

@@ -5,9 +5,10 @@
 
 from __future__ import annotations
 
+import linecache
 import warnings
 from collections.abc import Callable
-from types import SimpleNamespace
+from types import CodeType, SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -21,22 +22,32 @@ from collectives import Adapter, Exchange, Mesh, Ring, distributed_sampler, func
 from collectives.errors import ArgumentError, TopologyError
 from collectives.nn import ClipLoss, global_mean
 from collectives.testing import simulate
+from tests.support.mismatches import TABLE
 
 SCRIPT = "train.py"
+MODULE = "step.py"
+
+
+def load(source: str, filename: str = SCRIPT, mode: str = "exec") -> CodeType:
+    """Compile ``source`` and register its lines, as a notebook does for a cell."""
+    linecache.cache[filename] = (len(source), None, source.splitlines(keepends=True), filename)
+    return compile(source, filename, mode)
 
 
 def warnings_from(source: str, size: int = 3) -> list[warnings.WarningMessage]:
     """Run ``source`` twice on every rank, both as a script and as the body of a function."""
     body = "".join(f" {line}\n" for line in source.splitlines())
-    script = compile(f"\n{source}", SCRIPT, "exec")
-    function = compile(f"def step(ring, x):\n{body}", SCRIPT, "exec")
+    script = load(f"\n{source}\npass")
+    function = load(f"def step(ring, x):\n{body}", MODULE)
 
     def program(adapter: Adapter) -> None:
         ring = Exchange(Ring, adapter)
         x = torch.ones(size)
-        names: dict[str, Any] = {"ring": ring, "x": x, "state": SimpleNamespace(x=x)}
+        names: dict[str, Any] = {"__name__": "train", "ring": ring, "x": x}
+        names["state"] = SimpleNamespace(x=x)
         names |= {"torch": torch, "dist": dist, "functional": functional}
         names |= {"all_reduce": functional.all_reduce, "global_mean": global_mean}
+        names["line"] = Exchange(Ring(size, periodic=False), adapter)
         exec(function, names)
         for _ in range(2):
             exec(script, names)
@@ -52,7 +63,8 @@ def check_warns_at_last_line(source: str, text: str) -> None:
     caught = warnings_from(source)
     last_line = source.count("\n") + 2
     # The script and the function each warn once.
-    assert [(each.filename, each.lineno) for each in caught] == 2 * [(SCRIPT, last_line)]
+    places = sorted((each.filename, each.lineno) for each in caught)
+    assert places == [(MODULE, last_line), (SCRIPT, last_line)]
     assert all(text in str(each.message) for each in caught)
 
 
@@ -67,6 +79,11 @@ def check_warns_at_last_line(source: str, text: str) -> None:
         "ring.all_reduce(x.detach().view(-1))",
         "ring.all_reduce([x][0], 'max' if ring.size else 'min')",
         "ring.all_reduce(*[x], **{'op': 'max'})",
+        "ring.all_reduce(x, op='max' if ring.size < 0 else 'min')",
+        "ring.all_reduce([each.data for each in [state.x]])",
+        "ring.all_reduce({name: each for name, each in vars(state).items() if name})",
+        "ring.all_reduce(x.to(ring.device))",
+        "ring.exchange(to_left=None, to_right=x, async_op=True).wait()",
         "tensor = x\nring.all_reduce(tensor, str('sum'))",
         "state.tensor = x\nring.all_reduce(state.tensor)",
         "y = torch.zeros(1)\nring.all_reduce(y)",
@@ -104,6 +121,13 @@ def test_unused_result_warns_once_at_its_line(source: str) -> None:
         "functional.all_reduce(x.new_ones(1))",
         "ring.all_reduce(x.clone())",
         "ring.all_reduce(0)",
+        "ring.all_reduce(torch.FloatTensor([0]))",
+        "zeros = torch.zeros\nring.all_reduce(zeros(1).view(1))",
+        "work = ring.all_reduce(0, async_op=True)\nwork.wait()",
+        "ring.all_reduce(0, async_op=True).wait()",
+        "out = torch.empty(3)\nring.all_reduce(x, async_op=True).then(out.copy_).wait()",
+        "work = line.exchange(to_left=None, to_right=x, async_op=True)\n"
+        "if ring.rank:\n    y = work.wait()\nelse:\n    work.wait()",
         "ring.all_reduce(torch.zeros(1), async_op=True).wait()",
         "y = ring.all_reduce(x)\nglobal_mean(y)",
         "if ring.rank == 1:\n    ring.broadcast(x, 1)\nelse:\n    y = ring.broadcast(x, 1)",
@@ -118,9 +142,34 @@ def test_no_warning_if_no_result_is_lost(source: str) -> None:
     assert warnings_from(source) == []
 
 
-def test_no_warning_if_an_interactive_session_displays_the_result() -> None:
+def single_process_names() -> dict[str, Any]:
     ring = Exchange(Ring, RawDDPAdapter(device="cpu"))
-    exec(compile("ring.all_reduce(x)", SCRIPT, "single"), {"ring": ring, "x": torch.ones(1)})
+    return {"__name__": "project.train", "ring": ring, "x": torch.ones(1)}
+
+
+def test_no_warning_if_a_notebook_displays_the_result(capsys: pytest.CaptureFixture[str]) -> None:
+    exec(load("ring.all_reduce(x)\n", mode="single"), single_process_names())
+    assert capsys.readouterr().out == "tensor([1.])\n"
+
+
+def test_no_warning_without_the_source() -> None:
+    exec(compile("ring.all_reduce(x)\npass", "<string>", "exec"), single_process_names())
+
+
+@pytest.mark.parametrize("source", ["ring.all_reduce(x)\npass", "y = ring.all_to_all([x, x])"])
+@pytest.mark.parametrize(("module", "count"), [(r"project\.train", 0), (r"project\.other", 1)])
+def test_warnings_can_be_filtered_by_module(source: str, module: str, count: int) -> None:
+    code = load(source)
+
+    def program(adapter: Adapter) -> None:
+        names = {"__name__": "project.train", "ring": Exchange(Ring, adapter), "x": torch.ones(2)}
+        exec(code, names)
+
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        warnings.filterwarnings("ignore", module=module)
+        simulate(2, program)
+    assert len(caught) == count
 
 
 @pytest.mark.parametrize(
@@ -141,10 +190,10 @@ def test_any_destination_warns(source: str) -> None:
 @pytest.mark.slow
 @pytest.mark.ranks(5)
 def test_only_a_few_ranks_warn(rank: int, source: str) -> None:
-    names = {"ring": Exchange(Ring, RawDDPAdapter()), "x": torch.ones(1)}
+    names = {"__name__": "train", "ring": Exchange(Ring, RawDDPAdapter()), "x": torch.ones(1)}
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
-        exec(compile(source, SCRIPT, "exec"), names)
+        exec(load(f"{source}\npass"), names)
     assert len(caught) == [1, 1, 0, 1, 1][rank]
 
 
@@ -223,6 +272,34 @@ def test_output_argument_is_rejected() -> None:
     for call in (ring.all_gather, ring.reduce_scatter, ring.all_to_all):
         with pytest.raises(ArgumentError, match="The result is returned"):
             call(torch.empty(1), x)
+
+
+@pytest.mark.parametrize("name", sorted(row for row in TABLE if hasattr(Exchange, row)))
+def test_group_keyword_points_to_the_adapter(name: str) -> None:
+    ring = Exchange(Ring, RawDDPAdapter(device="cpu"))
+    with pytest.raises(TypeError, match=r"argument 'group'.* gets its group from the adapter"):
+        getattr(ring, name)(group=None)
+
+
+def test_only_rejected_keywords_are_explained() -> None:
+    gather: Any = functional.all_gather
+    with pytest.raises(TypeError, match=r"argument 'sync_grads'.* pass x\[None\] to stack\.$"):
+        gather(torch.ones(1), sync_grads=True, group=None)
+    with pytest.raises(TypeError, match=r"argument 'typo'$"):
+        gather(torch.ones(1), typo=True, group=None)
+
+
+def test_fill_is_rejected_only_on_a_periodic_axis() -> None:
+    def program(adapter: Adapter) -> list[float]:
+        grid = Exchange(Mesh((2, 1), axes=("y", "x"), periodic=(True, False)), adapter)
+        x = torch.ones(1)
+        with pytest.raises(ArgumentError, match="shift: fill=-100 is never used"):
+            grid.shift(x, axis="y", fill=-100)
+        with pytest.raises(ArgumentError, match="exchange: fill=-100 is never used"):
+            grid.exchange(to_left=x, to_right=x, axis="y", fill=-100)
+        return [grid.shift(x, axis="x", fill=-100).item(), grid.shift(x, axis="y", fill=0.0).item()]
+
+    assert simulate(2, program) == [[-100, 1]] * 2
 
 
 def test_sampler_requires_replicate() -> None:

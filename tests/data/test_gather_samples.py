@@ -300,7 +300,7 @@ def test_paths_and_arrays_of_strings(parts: list[list[int]], batch_size: int | N
             assert result["zipped"] == files
             assert result["records"] == records
             outputs = [[{"names": names}] * len(index) for index in loader]
-            assert_rejected(r"of dtype <U11(?s:.*)tolist\(\)", outputs, loader, exchange)
+            assert_rejected(r"of dtype <U11.*tolist\(\)", outputs, loader, exchange)
             remedied = [[{"names": names.tolist()}] * len(index) for index in loader]
             assert (
                 gather_samples(remedied, exchange, loader=loader) == [{"names": names.tolist()}] * 5
@@ -315,9 +315,7 @@ def test_dates_are_sent_as_strings(unit: str) -> None:
     def _(exchange: Exchange) -> None:
         loader = numbers(exchange, 7, batch_size=2)
         outputs = [dates[index.tolist()] for index in loader]
-        assert_rejected(
-            rf"dtype datetime64\[{unit}\](?s:.*)astype\(str\)", outputs, loader, exchange
-        )
+        assert_rejected(rf"dtype datetime64\[{unit}\].*astype\(str\)", outputs, loader, exchange)
         result = gather_samples([x.astype(str) for x in outputs], exchange, loader=loader)
         assert repr(result.astype("datetime64")) == repr(dates)
 
@@ -358,7 +356,7 @@ def test_samples_that_were_not_evaluated_have_no_row() -> None:
         expect(evaluate(split(exchange, 10, drop_last=True), exchange), range(8))
         loader = split(exchange, 10)
         first, _, last = loader
-        assert_rejected("1 outputs for 3 batches(?s:.*)ids=", [first], loader, exchange)
+        assert_rejected("1 outputs for 3 batches.*ids=", [first], loader, exchange)
         expect(gather_samples([first, None, last], exchange, loader=loader), [0, 1, 2, 3, 8, 9])
 
 
@@ -433,9 +431,7 @@ def test_other_objects_name_all_gather_object(rank: int) -> None:
     exchange = Exchange(Ring, RawDDPAdapter())
     loader = DataLoader(samples(2), sampler=[rank])
     outputs = [[{rank}]]
-    assert_rejected(
-        "of type set(?s:.*)torch.distributed.all_gather_object", outputs, loader, exchange
-    )
+    assert_rejected("of type set.*torch.distributed.all_gather_object", outputs, loader, exchange)
     gathered = [None, None]
     dist.all_gather_object(gathered, outputs)
     assert repr(gathered) == "[[[{0}]], [[{1}]]]"

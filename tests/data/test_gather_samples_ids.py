@@ -35,6 +35,7 @@ from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring, gather_samples
 from collectives.errors import ArgumentError, ExchangeMismatch
 from tests.support import accelerator
+from tests.support.docs import advice_for, advises
 from tests.support.samples import Pair, assert_rejected, make_trainer, on_ranks
 
 pytestmark = pytest.mark.filterwarnings(
@@ -70,7 +71,7 @@ def check_both_forms(batches: list[Tensor], loader: Any, exchange: Exchange) -> 
         assert gather(loader=loader) == expected
     except ArgumentError as error:
         refusal = str(error)
-    assert not refusal or "ids=" in refusal
+    assert not refusal or "ids=" in advice_for(refusal)
     assert len(by_pickling([torch.tensor([bool(refusal)])])) == 1
     return not refusal
 
@@ -181,7 +182,7 @@ def test_fields_of_different_lengths_and_outputs_for_single_samples() -> None:
             gather_samples([(torch.ones(1), ["a", "b"])], exchange, ids=ids)
         for value in (0.5, [1, 2]):
             outputs = [{"x": value}]
-            with pytest.raises(ArgumentError, match=r"pass .*\[outputs\]"):
+            with pytest.raises(ArgumentError, check=advises(r"Pass \[outputs\]")):
                 gather_samples(outputs, exchange, ids=ids)
             assert gather_samples([outputs], exchange, ids=ids) == outputs * 2
 
@@ -205,7 +206,9 @@ def test_ids_that_stand_for_several_samples_raise(videos: list[str], convert: An
         start = len("".join(videos[: exchange.rank]))
         clips = range(start, start + len(ids))
         outputs = [{"a": convert(clips), "b": convert(clips), "video": ids}] if ids else []
-        with pytest.raises(ArgumentError, match=f'same id differ.*loses {lost} .*keep="first"'):
+        with pytest.raises(
+            ArgumentError, check=advises(f'same id differ.*loses {lost} .*keep="first"')
+        ):
             gather_samples(outputs, exchange, ids=ids)
         assert list(gather_samples(outputs, exchange, ids=ids, keep="first")["a"]) == first_clips
         unique = [f"{video}/{clip}" for video, clip in zip(ids, clips, strict=True)]
@@ -231,8 +234,9 @@ def test_padding_of_a_loader_under_a_random_model_warns() -> None:
         owners = gather_samples([[exchange.rank]] * 3, exchange, loader=loader, keep=keep)
         assert owners == [0, 1, 2, 0, 1, 2, 0]
 
-    with pytest.warns(UserWarning, match='loses 2 .*keep="first"'):
+    with pytest.warns(UserWarning, match="loses 2 ") as caught:
         on_ranks(3)(program)
+    assert 'keep="first"' in advice_for(str(caught[0].message))
     on_ranks(3)(lambda exchange: program(exchange, keep="first"))
 
 
@@ -478,7 +482,7 @@ def test_containers_that_would_lose_data_are_rejected(size: int) -> None:
         with pytest.raises(ArgumentError, match="the attribute 'scale'"):
             gather_samples([scaled], exchange, ids=ids)
         records = [Prediction(i) for i in ids]
-        with pytest.raises(ArgumentError, match=r"Convert a dataclass with vars\(\)"):
+        with pytest.raises(ArgumentError, check=advises(r"convert a dataclass with vars\(\)")):
             gather_samples([records], exchange, ids=ids)
         result = gather_samples([[vars(x) for x in records]], exchange, ids=ids)
         assert [x["logits"] for x in result] == list(range(2 * size))

@@ -19,6 +19,7 @@ from collectives import Adapter, Exchange, Mesh, Ring, distributed_sampler
 from collectives.errors import ArgumentError, ExchangeMismatch, TopologyError
 from collectives.parallel.consistency import check_same_sample
 from collectives.testing import simulate
+from tests.support.docs import advises
 from tests.support.lightning_runners import GroupEnvironment
 from tests.support.releases import needs_model_parallel
 
@@ -85,7 +86,7 @@ def test_sampler_rejects_a_subgroup_and_its_fixes_work(rank: int, world_size: in
         with pytest.raises(ArgumentError, match=r"over all \d ranks.*from_device_mesh"):
             distributed_sampler(range(6), exchange)
         if exchange.size > 1:
-            with pytest.raises(ExchangeMismatch, match="an Exchange over all ranks"):
+            with pytest.raises(ExchangeMismatch, check=advises("an Exchange over all ranks")):
                 check_same_sample([torch.tensor(rank)], exchange, [0], "shard")
 
     data: Any = range(6)
@@ -180,7 +181,9 @@ def test_fixes_for_different_random_crops_work(world_size: int) -> None:
 
     class Rejected(Augmented):
         def training_step(self, batch: torch.Tensor) -> torch.Tensor:
-            with pytest.raises(ExchangeMismatch, match=r"\(sampler.rank\).*remove workers=True"):
+            with pytest.raises(
+                ExchangeMismatch, check=advises(r"\(sampler.rank\).*remove workers=True")
+            ):
                 super().training_step(batch)
             return self.weight.square()
 

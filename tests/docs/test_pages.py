@@ -8,7 +8,7 @@ import pytest
 import torch
 
 import collectives.functional  # noqa: F401  (This registers the operators.)
-from tests.support.docs import PAGES, ROOT, blocks
+from tests.support.docs import PAGES, ROOT, blocks, sections
 
 CHINESE = {
     "README.md": "docs/zh/index.md",
@@ -35,17 +35,33 @@ def test_relative_links_exist(page: str) -> None:
     assert [link for link in links if not (ROOT / page).parent.joinpath(link).exists()] == []
 
 
-def test_troubleshooting_quotes_real_error_messages() -> None:
+def library_source() -> str:
     files = [path for root in ("collectives", "adapters") for path in ROOT.glob(f"{root}/**/*.py")]
     # Join string literals that are implicitly concatenated across lines.
-    source = re.sub(r'"\s*f?"', "", "\n".join(path.read_text("utf-8") for path in files))
-    page = (ROOT / "docs/troubleshooting.md").read_text("utf-8")
-    section = page.split("\n## Errors from this library\n")[1].partition("\n## ")[0]
-    entries = section.partition("\n### ")[2]
-    quoted = [
-        text for line in entries.split("\n- ")[1:] for text in QUOTED.findall(line.split(": ")[0])
-    ]
+    return re.sub(r'"\s*f?"', "", "\n".join(path.read_text("utf-8") for path in files))
+
+
+def test_common_errors_quotes_real_messages() -> None:
+    page = sections("docs/errors.md")
+    del page["reading-an-error"]
+    entries = page.pop("other-messages").split("\n- ")[1:]
+    quoted = [text for entry in entries for text in QUOTED.findall(entry.split(": ")[0])]
+    for section in page.values():
+        (quote,) = re.findall(r"^> (.*)", section, re.MULTILINE)
+        quoted += quote.split(" · ")
+    source = library_source()
     assert [text for text in quoted if text not in source] == []
+
+
+def test_every_pointer_leads_to_a_section() -> None:
+    source = library_source()
+    pointers = set(re.findall(r"""see_docs\(["'](.*?)#(.*?)["']\)""", source))
+    assert [(page, name) for page, name in pointers if name not in sections(f"docs/{page}")] == []
+    unused = set(sections("docs/errors.md")) - {name for _, name in pointers}
+    assert unused == {"reading-an-error", "other-messages"}
+    # Only see_docs may build a pointer, and only from a literal that this test can read.
+    assert re.findall(r"(?<!`)docs/\S*", source) == ['docs/{target}."']
+    assert re.findall(r"""see_docs\((?!["'][\w/]+\.md#)\w*""", source) == ["see_docs(target"]
 
 
 def test_picture_of_the_layers_matches_the_contract() -> None:

@@ -33,7 +33,7 @@ from collectives.testing import simulate
 from tests.support import diffusion
 from tests.support.convnets import relative_error
 from tests.support.diffusion import LATENT_CHANNELS, TEXT_TOKENS, prompt
-from tests.support.docs import blocks
+from tests.support.docs import advises, blocks
 from tests.support.lightning_runners import make_runtime
 from tests.support.third_party import Job, check_job, record_gathers, run
 
@@ -243,7 +243,7 @@ def test_training_and_resuming_match_single_process(
 
 # ---- noise and timesteps -------------------------------------------------------------------------
 
-HINT = r"(?s)different samples.*noise or timesteps.*torch\.Generator.*generator="
+HINT = r"different samples.*noise or timesteps.*torch\.Generator.*generator="
 
 
 def fit_with_default_generator(replicas: int) -> Tensor:
@@ -268,7 +268,7 @@ def fit_with_default_generator(replicas: int) -> Tensor:
 @pytest.mark.ranks(2, 4, timeout=250)
 def test_default_generator_without_a_common_seed_raises(rank: int, world_size: int) -> None:
     torch.manual_seed(rank)  # Unlike launched processes, forked ones inherit one seed.
-    with pytest.raises(ExchangeMismatch, match=HINT):
+    with pytest.raises(ExchangeMismatch, check=advises(HINT)):
         fit_with_default_generator(replicas=world_size // 2)
 
 
@@ -295,7 +295,7 @@ def test_any_input_that_differs_raises(name: str, dtype: torch.dtype) -> None:
         model = split_tokens(copy.deepcopy(original), exchange, "patch_embedding")
         inputs = {key: values[0] for key, values in candidates.items()}
         inputs[name] = candidates[name][exchange.rank]
-        with pytest.raises(ExchangeMismatch, match=HINT):
+        with pytest.raises(ExchangeMismatch, check=advises(HINT)):
             model(**inputs)
 
     simulate(2, program)
@@ -313,7 +313,7 @@ def test_shard_compares_a_tensor_that_only_the_loss_uses() -> None:
     def program(adapter: Adapter) -> Tensor:
         exchange = Exchange(Ring, adapter)
         model = split_tokens(copy.deepcopy(original), exchange, "patch_embedding")
-        with pytest.raises(ExchangeMismatch, match=HINT):
+        with pytest.raises(ExchangeMismatch, check=advises(HINT)):
             shard(masks[exchange.rank], exchange, {2: "ring"})
         return loss(model, shard(masks[0], exchange, {2: "ring"}))
 
@@ -396,7 +396,7 @@ def test_pipeline_in_real_processes_needs_a_common_seed(rank: int) -> None:
     PIPELINES["wan"].convert(pipe, Exchange(Ring, RawDDPAdapter()))
 
     torch.manual_seed(rank)
-    with pytest.raises(ExchangeMismatch, match=HINT):
+    with pytest.raises(ExchangeMismatch, check=advises(HINT)):
         pipe(**arguments)
     assert_same_frames(generate(pipe, arguments, "np"), expected, "np")
 

@@ -16,6 +16,7 @@ from collectives import Adapter, Exchange, Mesh, Ring
 from collectives.errors import ArgumentError, ExchangeMismatch
 from collectives.nn import global_mean
 from collectives.testing import simulate
+from tests.support.docs import advises
 from tests.support.means import SIZES, check_global_mean
 
 
@@ -145,7 +146,7 @@ def test_bad_argument_raises_before_anything_is_sent(
     def program(adapter: Adapter) -> list[float]:
         valid: dict[str, Any] = {"x": torch.ones(2, 3), "exchange": Exchange(Ring, adapter)}
         if adapter.rank == 0:
-            with pytest.raises(ArgumentError, match=f"global_mean: .*{message}"):
+            with pytest.raises(ArgumentError, check=advises(f"global_mean: .*{message}")):
                 global_mean(**{**valid, **arguments})
         return global_mean(**valid).tolist()
 

@@ -32,6 +32,7 @@ from collectives.parallel import (
 from collectives.testing import simulate
 from tests.support import accelerator
 from tests.support.convnets import UNet, flat_gradients, relative_error
+from tests.support.docs import advises
 from tests.support.lightning_runners import GroupEnvironment
 from tests.support.sharded import Function, gather_debug_mode, noise
 
@@ -407,7 +408,9 @@ def test_following_the_hints_about_reduction_gives_the_single_process_gradient()
 
         with pytest.raises(ArgumentError, match="from the sharded tensor without calling to_local"):
             gradient(x, to_local)
-        with pytest.raises(ArgumentError, match="came from to_local, use local_map instead"):
+        with pytest.raises(
+            ArgumentError, check=advises("came from to_local. Use local_map instead")
+        ):
             gradient(x, lambda y: round_trip(y, None))
         return torch.stack([gradient(x, lambda y: y), gradient(x, lambda y: round_trip(y, "sum"))])
 
@@ -440,7 +443,7 @@ def test_following_the_hints_for_a_trainable_shard_under_ddp(rank: int) -> None:
     model = LearnedField(local)
     rank_local(model, exchange, "field", samples="same")
     ddp = DistributedDataParallel(model)
-    with pytest.raises(ArgumentError, match=r"Pass reduction='mean' if .* rank_local"):
+    with pytest.raises(ArgumentError, check=advises("or rank_local. Pass reduction='mean'")):
         ddp(exchange)
     loss = ddp(exchange, "mean")
     loss.backward()
@@ -472,12 +475,12 @@ def test_a_gradient_needs_a_reduction(size: int) -> None:
     def program(adapter: Adapter) -> None:
         exchange = Exchange(Ring, adapter)
         y = shard(FIELD.clone().requires_grad_(), exchange, {2: 0})
-        with pytest.raises(ArgumentError, match="Pass reduction='mean'"):
+        with pytest.raises(ArgumentError, check=advises("Pass reduction='mean'")):
             to_local(y)
         with pytest.raises(ArgumentError, match="must be 'mean' or 'sum'"):
             to_local(y, reduction="none")  # type: ignore[arg-type]
         rows = torch.ones(2, requires_grad=exchange.rank == 0)
-        with pytest.raises(ArgumentError, match="Pass reduction='mean'"):
+        with pytest.raises(ArgumentError, check=advises("Pass reduction='mean'")):
             from_local(rows, exchange, {0: 0})
         with torch.no_grad():
             assert to_local(y).size(2) == 36 // size

@@ -16,6 +16,7 @@ from collectives import Adapter, Exchange, Ring
 from collectives.errors import ExchangeMismatch
 from collectives.parallel import context_parallel, domain_parallel, full_tensor, shard, to_local
 from collectives.testing import simulate
+from tests.support.docs import advises
 
 
 class Patches(nn.Module):
@@ -69,7 +70,9 @@ def test_any_argument_that_differs_raises(
         exchange = Exchange(Ring, adapter)
         model = convert(copy.deepcopy(original), exchange)
         model(video, condition=condition(1))
-        with pytest.raises(ExchangeMismatch, match=r"(?s)different samples.*noise or timesteps"):
+        with pytest.raises(
+            ExchangeMismatch, check=advises(r"different samples.*noise or timesteps")
+        ):
             model(video, condition=condition(exchange.rank))
 
     simulate(2, program)

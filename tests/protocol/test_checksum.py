@@ -17,6 +17,7 @@ from collectives._protocol.dissemination import dissemination
 from collectives._protocol.plan import Plan
 from collectives.errors import ExchangeMismatch
 from collectives.testing import SimulatedAdapter, Simulation, simulate
+from tests.support.docs import advises
 from tests.support.simulated_nccl import sent_envelopes, use_simulated_nccl
 
 
@@ -143,7 +144,9 @@ def test_fixes_for_wrong_cat_sizes(on_nccl: bool) -> None:
         x = torch.arange(3) + 10 * ring.rank
         return ring.all_to_all(x, sizes=[1, 2], cat_sizes=cat_sizes[ring.rank]).tolist()
 
-    with pytest.raises(ExchangeMismatch, match=r"Make sure cat_sizes= lists .* shapes='discover'"):
+    with pytest.raises(
+        ExchangeMismatch, check=advises(r"cat_sizes= (must list|lists) .* shapes='discover'")
+    ):
         simulate(2, program, [[1, 2], [2, 2]])
     expected = [[0, 10], [1, 2, 11, 12]]
     assert simulate(2, program, [[1, 1], [2, 2]]) == expected
@@ -160,7 +163,7 @@ def test_fix_for_chunks_that_differ_along_dim(wrong_sizes: list[int]) -> None:
         return functional.all_to_all(x, dim=0, cat_dim=1, sizes=sizes)
 
     with pytest.raises(
-        ExchangeMismatch, match="If cat_dim is different from dim, pass the same sizes="
+        ExchangeMismatch, check=advises("If cat_dim is different from dim, pass the same sizes=")
     ):
         simulate(2, program, wrong_sizes)
     assert_close(simulate(2, program, [1, 2]), whole.split([1, 2]))

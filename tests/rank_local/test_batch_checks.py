@@ -24,6 +24,7 @@ from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Mesh, Ring, distributed_sampler, rank_local
 from collectives.errors import ArgumentError, CollectivesError, ExchangeMismatch
 from collectives.testing import simulate
+from tests.support.docs import advises
 from tests.support.rank_local_jobs import (
     adam,
     assert_same,
@@ -84,8 +85,7 @@ def check_against_single_process(module: TensorParallel, rank: int, batch_size: 
 @pytest.mark.ranks(2, 4, timeout=100)
 def test_same_rejects_lightnings_sampler(rank: int, world_size: int) -> None:
     axis = "tensor" if world_size == 4 else None
-    axes = repr(axis) if axis else "exchange.topology.axes"
-    with pytest.raises(ExchangeMismatch, match=f"{DIFFERENT}.*replicate={axes}"):
+    with pytest.raises(ExchangeMismatch, check=advises(f"{DIFFERENT}.*replicate=")):
         make_trainer(use_distributed_sampler=True).fit(
             TensorParallel(rank, "same", axis), DataLoader(DATA, 2)
         )
@@ -144,11 +144,8 @@ class FixedPipeline(Pipeline):
 @pytest.mark.slow
 @pytest.mark.ranks(2, timeout=100)
 def test_following_the_hint_for_a_pipeline_matches_a_single_process(rank: int) -> None:
-    hint = (
-        r'(?s)pass every per-rank module or tensor to rank_local.*"same" if [^\n]* pipeline stages'
-        r"[^\n]* make their loaders yield the same batches"
-    )
-    with pytest.raises(ExchangeMismatch, match=hint):
+    hint = r"pass all of its per-rank modules to rank_local.* same name and shape on all ranks"
+    with pytest.raises(ExchangeMismatch, check=advises(hint)):
         make_trainer(use_distributed_sampler=True).fit(Pipeline(rank))
     half_fixed = Pipeline(rank)
     rank_local(half_fixed, half_fixed.exchange, "stages", samples="same")
@@ -319,7 +316,9 @@ def test_samples_is_required_and_equal_on_all_ranks() -> None:
         exchange = Exchange(Ring, adapter)
         wrong: Any
         for wrong in ({}, {"samples": "all"}):
-            with pytest.raises(ArgumentError, match=r'(?s)"same" if .* "split" if .* "own" if'):
+            with pytest.raises(
+                ArgumentError, check=advises(r'needs. .*"split" .* "same" .* "own" ')
+            ):
                 rank_local(linear(0), exchange, "bias", **wrong)
         with pytest.raises(ArgumentError, match="axis= or samples= differs across ranks"):
             rank_local(linear(0), exchange, "bias", samples="same" if exchange.rank else "own")

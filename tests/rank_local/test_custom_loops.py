@@ -234,7 +234,7 @@ def test_rejections_under_fabric(rank: int) -> None:
 @pytest.mark.ranks(2)
 def test_model_parallel_strategy_is_rejected_under_fabric() -> None:
     other = make_runtime("Fabric", strategy=FabricModelParallel(lambda module, _: module))
-    with pytest.raises(ContextError, match=r"ModelParallelStrategy would wrap.*under FSDP2"):
+    with pytest.raises(ContextError, match=r"ModelParallelStrategy would wrap.*experts-with-fsdp2"):
         rank_local(nn.Linear(1, 1), Exchange(Ring, FabricAdapter(other)), "bias", samples="own")
 
 
@@ -536,7 +536,7 @@ def test_clipping_raises_on_request_if_the_norm_is_not_finite(is_independent: bo
             local_params = rank_local(model, exchange, "bias", samples="own")
         model.bias.grad = torch.full_like(model.bias, torch.inf)
         assert not local_params.clip_grad_norm_(model.parameters(), 1.0).isfinite()
-        with pytest.raises(RuntimeError, match="non-finite"):
+        with pytest.raises(RuntimeError, match=r"non-finite.*error_if_nonfinite=False"):
             local_params.clip_grad_norm_(model.parameters(), 1.0, error_if_nonfinite=True)
 
     simulate(2, program)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import re
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +22,7 @@ from collectives._training.initial_values import buffer_checksums
 from collectives.errors import ArgumentError, CheckpointError
 from collectives.nn import local_shard
 from collectives.testing import simulate
+from tests.support.docs import advice_for
 from tests.support.rank_local_jobs import (
     Module,
     Reference,
@@ -71,7 +73,7 @@ def test_buffers_that_ddp_overwrites_warn(rank: int) -> None:
     messages = warnings_of_fit(module, rank, strategy=DDPStrategy())
     assert len(messages) == (rank == 0)
     assert all("overwrite depth, index, mask, shaped with" in text for text in messages)
-    assert all("plain attribute" in text for text in messages)
+    assert all("plain attribute" in advice_for(text) for text in messages)
 
 
 @pytest.mark.slow
@@ -186,8 +188,10 @@ def test_summed_loss_of_tiles_matches_single_process(replicas: int) -> None:
         (((speed[1:] + speed[:-1]) * (1 + replica)).square().sum() / replicas).backward()
     assert speed.grad is not None
     expected = list(speed.grad) * replicas
-    with pytest.warns(UserWarning, match=r"all_reduce\(own_loss\).*don't multiply.*can ignore"):
+    with pytest.warns(UserWarning, match="looks like a placeholder") as caught:
         assert_same(simulate(3 * replicas, program, False), expected)
+    advice = advice_for(str(caught[0].message))
+    assert re.search(r"all_reduce\(own_loss\).*Don't multiply.*ignore the warning", advice)
     assert_same(simulate(3 * replicas, program, True), expected)
 
 

@@ -717,7 +717,7 @@ def test_rejections(rank: int) -> None:
 @pytest.mark.ranks(2)
 def test_model_parallel_strategy_is_rejected(rank: int) -> None:
     strategy = strategies.ModelParallelStrategy(data_parallel_size=2, tensor_parallel_size=1)
-    with pytest.raises(ContextError, match=r"ModelParallelStrategy would wrap.*under FSDP2"):
+    with pytest.raises(ContextError, match=r"ModelParallelStrategy would wrap.*experts-with-fsdp2"):
         make_trainer(strategy=strategy).fit(Module(EXPERTS), loader(rank))
 
 

@@ -14,6 +14,7 @@ import signal
 import subprocess
 import sys
 import warnings
+from collections.abc import Callable
 from contextlib import redirect_stdout, suppress
 from doctest import ELLIPSIS, NORMALIZE_WHITESPACE, OutputChecker
 from io import StringIO
@@ -32,6 +33,7 @@ PAGES = ["README.md", *sorted(p.relative_to(ROOT).as_posix() for p in ROOT.glob(
 THIRD_PARTY_PAGES = ["docs/parallel/diffusion.md"]
 FILE_NAME = re.compile(r"# (\w+\.py)\n")
 _BLOCK = re.compile(r"^```(python|console|text)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
+_POINTER = re.compile(r"(docs/[\w/]+\.md)#([\w-]+)")
 _EXPECTED_OUTPUT = re.compile(r"print\(.*  # (.*)")
 
 
@@ -60,6 +62,27 @@ def table(page: str, heading: str) -> list[list[str]]:
     section = text.split(f"# {heading}\n")[1].partition("\n#")[0]
     lines = [line for line in section.splitlines() if line.startswith("| ")]
     return [[cell.strip() for cell in line.split("|")[1:-1]] for line in lines[1:]]
+
+
+def sections(page: str) -> dict[str, str]:
+    """Return the text under each of a page's headings, keyed by the heading's anchor."""
+    text = (ROOT / page).read_text(encoding="utf-8")
+    _, *parts = re.split(r"^#{2,} (.*)$", text, flags=re.MULTILINE)
+    anchors = [re.sub(r"[^\w -]", "", title).replace(" ", "-").lower() for title in parts[::2]]
+    return dict(zip(anchors, parts[1::2], strict=True))
+
+
+def advice_for(message: str) -> str:
+    """Return a message followed by the section it points to, as one line of plain text."""
+    for page, anchor in _POINTER.findall(message):
+        message += sections(page)[anchor]
+    without_links = re.sub(r"\[([^][]*)\]\([^)]*\)", r"\1", message)
+    return " ".join(without_links.replace("`", "").replace("**", "").split())
+
+
+def advises(pattern: str) -> Callable[[BaseException], bool]:
+    """Return a ``check=`` for ``pytest.raises`` that searches :func:`advice_for` the error."""
+    return lambda error: re.search(pattern, advice_for(str(error))) is not None
 
 
 def pages_with_code() -> list[str]:

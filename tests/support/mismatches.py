@@ -398,6 +398,7 @@ COMMON: dict[str, Sequence[Odd]] = {
 
 DISCOVER = [Error("discover", "shapes= differs")]
 SAME = [Error("same", "shapes= differs")]
+UNUSED_FILL = Error(7, "is never used", on=["ring"])
 P2P: dict[str, Sequence[Odd]] = {"shapes": DISCOVER, "async_op": [Harmless(True)]}
 
 
@@ -513,14 +514,14 @@ REPLICATED = [
 TABLE: dict[str, Row] = {
     "shift": Row(TREE, {
         "tree": neighbor_trees(), "like": templates(), **P2P,
-        "fill": [Harmless(7, shifted("tree"), on=["line"])],
+        "fill": [Harmless(7, shifted("tree"), on=["line"]), UNUSED_FILL],
     }),
     "shift, discovering": Row(TREE | DISCOVERING, {"tree": discovered_trees(shifted("tree"))}),
     "exchange": Row(SIDES, {
         "to_left": neighbor_trees(), "to_right": neighbor_trees(leaf=1), **P2P,
         "to_left, to_right": [Error({"to_left": None, "to_right": None}, STRUCTURE)],
         "like": templates(lambda tree: (tree, tree)),
-        "fill": [Harmless(7, from_both_sides, on=["line"])],
+        "fill": [Harmless(7, from_both_sides, on=["line"]), UNUSED_FILL],
     }),
     "exchange, one direction": Row(SIDES | {"to_left": None}, {
         "to_left": [Error(in_dict(), STRUCTURE)], "to_right": neighbor_trees(leaf=1),

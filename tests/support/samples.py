@@ -16,6 +16,7 @@ from collectives import (
 )
 from collectives.errors import ArgumentError
 from collectives.testing import simulate
+from tests.support.docs import advises
 from tests.support.lightning_runners import GroupRanks
 
 
@@ -35,7 +36,7 @@ def on_ranks(size: int) -> Callable[[Callable[[Exchange], None]], None]:
 
 def assert_rejected(message: str, outputs: Any, loader: Any, exchange: Exchange) -> None:
     """Check that this rank raises an error and that the ranks can still communicate afterward."""
-    with pytest.raises(ArgumentError, match=f"(?s)gather_samples: .*{message}"):
+    with pytest.raises(ArgumentError, check=advises(f"gather_samples: .*{message}")):
         gather_samples(outputs, exchange, loader=loader)
     assert exchange.all_reduce(1) == exchange.size
 

@@ -34,7 +34,7 @@ import torch
 from torch import Tensor
 
 from ..._utils.compiler import disable_compile
-from ..._utils.reporting import Ranked, rank_error
+from ..._utils.reporting import Ranked, rank_error, see_docs
 from ..._utils.torch_internals import pytree, state_dict_metadata, with_metadata
 from ..._utils.values import to_builtin
 
@@ -69,9 +69,8 @@ _COLLATED_HINT = (
 )
 _RECORDS_HINT = (
     "If they're fields, pass a dict, e.g. {'query': query, 'document': document}. If you have one"
-    " record per sample, stack each field into a single tensor. If you don't need gradients, you"
-    " can instead pass a list and convert its tensors with .tolist(), or collect evaluation outputs"
-    " with collectives.gather_samples, which sorts them by id and drops duplicates."
+    " record per sample, stack each field into a single tensor."
+    f" {see_docs('errors.md#samples-or-fields')}"
 )
 
 

@@ -429,13 +429,14 @@ def _negative_dim(x: Tensor, dim: object, name: str, exchange: Exchange) -> int:
     ndim = x.dim()
     if not isinstance(dim, int) or not -ndim <= dim < ndim:
         shape = tuple(x.shape)
-        raise _invalid_call_error(
-            exchange,
-            f"expected {name} to be a valid dimension for shape {shape}, got {dim!r}",
-            "Use None in in_dims for an argument that doesn't vary along the mapped dimension. Use"
-            ' "sum" in out_dims only for a result that\'s a sum over that dimension. For a mean,'
-            ' return its numerator and denominator, both with "sum", and divide them afterward.',
-        )
+        hint = "Use None for an argument that doesn't vary along the mapped dimension."
+        if name == "out_dims":
+            hint = (
+                'Use "sum" for a sum over the mapped dimension. For a mean, return its numerator'
+                ' and denominator, both with "sum", and divide them afterward.'
+            )
+        problem = f"expected {name} to be a valid dimension for shape {shape}, got {dim!r}"
+        raise _invalid_call_error(exchange, problem, hint)
     if dim < 0:
         return dim
     return dim - ndim

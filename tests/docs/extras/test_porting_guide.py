@@ -10,6 +10,7 @@ import re
 import warnings
 from collections.abc import Callable
 from functools import partial
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -18,7 +19,6 @@ import torch
 import torch.distributed as dist
 import torch.distributed._functional_collectives as funcol
 import torch.distributed.nn.functional
-from lightning.pytorch import LightningModule
 from torch import Tensor
 from torch.distributed.device_mesh import init_device_mesh
 from torch.profiler import ProfilerActivity, profile
@@ -29,17 +29,21 @@ from torch.utils.checkpoint import (
     create_selective_checkpoint_contexts,
 )
 
-from adapters.lightning import LightningAdapter
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Mesh, Ring, functional
-from collectives.errors import ExchangeError
 from collectives.nn import global_mean
 from examples.demo import neighbour_exchange_bidir
-from tests.support.docs import ROOT, table
+from tests.support.docs import ROOT, run_command, script, table
 from tests.support.lightning_runners import make_runtime
 
 PAGE = "docs/howto/porting.md"
-DIFFERENCES = "Differences we can't detect"
+SOURCES = [
+    "From Lightning and Fabric",
+    "From any gather, if your batches can now be uneven",
+    "From PyTorch's collectives",
+    "From send and recv",
+    "From Megatron and open_clip",
+]
 UNEVEN = [4, 1, 2]
 TESTED: list[tuple[str, str]] = []
 
@@ -57,9 +61,12 @@ def ports(heading: str) -> list[tuple[str, str]]:
     return [(old.split("`")[1], new.split("`")[1]) for old, new, *_ in table(PAGE, heading)]
 
 
+DIFFERENCES = [row for heading in SOURCES for row in ports(heading)]
+
+
 def difference(start: str) -> pytest.MarkDecorator:
     """Pass a test the old and new line of the difference whose old line begins with ``start``."""
-    (row,) = [(old, new) for old, new in ports(DIFFERENCES) if old.startswith(start)]
+    (row,) = [(old, new) for old, new in DIFFERENCES if old.startswith(start)]
     TESTED.append(row)
     return pytest.mark.parametrize(("old", "new"), [row], ids=["row"])
 
@@ -120,6 +127,52 @@ def test_both_sides_of_the_diff_equal_a_single_process(rank: int) -> None:
     assert_close(loss_and_gradients("-", batch.chunk(3, dim=1)[rank]), expected)
     assert_close(loss_and_gradients("+", batch.chunk(3, dim=1)[rank]), expected)
     assert_close(loss_and_gradients("+", batch.split([4, 0, 2], dim=1)[rank]), expected)
+
+
+# ---- the script that checks a port ---------------------------------------------------------------
+
+TRAINING_SCRIPT = """
+import compare
+import torch
+import torch.distributed as dist
+from collectives import functional
+
+def gather_and_splice(x):
+    parts = [torch.empty_like(x) for _ in range(3)]
+    dist.all_gather(parts, x)
+    parts[dist.get_rank()] = x
+    return torch.cat(parts)
+
+dist.init_process_group("gloo")
+torch.manual_seed(0)
+model = torch.nn.Sequential(torch.nn.Linear(8, 4), torch.nn.Dropout())
+model = torch.nn.parallel.DistributedDataParallel(model)
+optimizer = torch.optim.Adam(model.parameters())
+for batch in torch.randn(2, 3, 2, 8):
+    optimizer.zero_grad()
+    features = {gather}(model(batch[dist.get_rank()]))
+    loss = (features @ features.T).logsumexp(1).mean()
+    ({loss}).backward()
+    optimizer.step()
+dist.barrier()
+"""
+
+
+@pytest.mark.slow
+def test_script_accepts_a_correct_port_and_rejects_a_leftover_factor(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def train(gather: str, loss: str, variables: str = "") -> str:
+        Path("train.py").write_text(TRAINING_SCRIPT.format(gather=gather, loss=loss))
+        launcher = "torchrun --standalone --local-addr 127.0.0.1 --nproc-per-node 3"
+        return run_command(f"{variables} {launcher} train.py")
+
+    monkeypatch.chdir(tmp_path)
+    Path("compare.py").write_text(script(PAGE, "compare.py"))
+    train("gather_and_splice", "loss * 3", "RECORD=1")
+    assert train("functional.all_gather", "loss").count("matches") == 3 * 2
+    with pytest.raises(AssertionError, match="Tensor-likes are not close"):
+        train("functional.all_gather", "loss * 3")
 
 
 # ---- the differences we can't detect -------------------------------------------------------------
@@ -216,6 +269,16 @@ def test_loss_scale(old: str, new: str, rank: int) -> None:
     expected = gradient(old, gather_and_splice)
     assert_close(gradient(new, ring.all_gather), expected)
     assert_close(gradient(old, ring.all_gather), 3 * expected)
+
+    def temperature_gradient(line: str, gather: Function) -> Any:
+        temperature = torch.ones((), requires_grad=True)
+        loss = (temperature * gather(samples(rank))).logsumexp(0).sum()
+        run(line, ring=ring, loss=loss, world_size=3)
+        return temperature.grad
+
+    assert_close(
+        3 * temperature_gradient(new, ring.all_gather), temperature_gradient(old, gather_and_splice)
+    )
 
 
 @difference("dist.broadcast")
@@ -332,43 +395,6 @@ def test_megatron_pair(old: str, new: str, rank: int) -> None:
     assert_close(gradient(new.replace(", same_loss=True", "")), 2 * gradient(old))
 
 
-class KeepsKeys(LightningModule):
-    """Gathers in the first batch, using the given line, and uses the result in the second."""
-
-    def __init__(self, line: str) -> None:
-        super().__init__()
-        torch.manual_seed(0)
-        self.encoder = torch.nn.Linear(3, 2).double()
-        self.line = line
-        if "self.ring" in line:
-            self.ring = Exchange(Ring, LightningAdapter(self))
-
-    def training_step(self, batch: Tensor, index: int) -> Any:
-        x = self.encoder(batch)
-        if index == 0:
-            run(self.line, self=self, x=x)
-            return self.encoder(batch).sum()
-        return (x * self.kept).square().sum()
-
-    def configure_optimizers(self) -> torch.optim.Optimizer:
-        return torch.optim.SGD(self.parameters(), lr=0.1)
-
-
-@pytest.mark.slow
-@difference("self.kept")
-@pytest.mark.ranks(3, timeout=60)
-def test_kept_tensor(old: str, new: str, rank: int) -> None:
-    def gradient(line: str) -> Any:
-        model = KeepsKeys(line)
-        trainer = make_runtime("Trainer", max_steps=1, accumulate_grad_batches=2)
-        trainer.fit(model, iter(samples(rank, 4).chunk(2)))
-        return model.encoder.weight.grad
-
-    assert_close(gradient(new), gradient(old))
-    with pytest.raises(ExchangeError, match="has already run and freed its graph"):
-        gradient(new.replace("self.ring.join", ""))
-
-
 @difference("dist.scatter")
 @pytest.mark.ranks(3, timeout=60)
 def test_uneven_scatter(old: str, new: str, rank: int) -> None:
@@ -441,7 +467,7 @@ def test_open_clip_order(old: str, new: str, rank: int) -> None:
 
 
 def test_every_difference_has_a_test() -> None:
-    assert sorted(TESTED) == sorted(ports(DIFFERENCES))
+    assert sorted(TESTED) == sorted(DIFFERENCES)
 
 
 # ---- Megatron ------------------------------------------------------------------------------------

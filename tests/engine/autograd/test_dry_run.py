@@ -151,7 +151,7 @@ def run_in(mode: Mode, exchange: Exchange, call: Call) -> None:
 
 
 PROGRAMS: dict[str, Call] = {
-    "pytree": lambda e, x: e.shift({"x": x, "ids": x.long()}, fill=-17)["x"],
+    "pytree": lambda e, x: e.shift({"x": x, "ids": x.long()})["x"],
     "async": lambda e, x: e.all_gather(x, async_op=True).wait(),
     "larger than the memory": lambda e, x: e.all_gather(x.expand(2**40, -1, -1)),
     "clip": lambda e, x: ClipLoss(e)(x, x, 1.0),
@@ -182,14 +182,14 @@ def test_one_rank_makes_dry_runs_before_and_inside_real_steps(rank: int, mode: M
     for step in range(2):
         exchange.mark_step(step)
         x = torch.full((2,), float(rank), requires_grad=True)
-        y = exchange.shift(x, fill=-17)
+        y = exchange.permute(x, [(0, 1), (1, 0)], fill=-17)
         order = exchange._endpoint.communicator.order
         token = order.token
         loss = functional.sum_gradient(x).sum()
         dry_runs()
         assert order.token is token
         loss = loss + functional.sum_gradient(x).sum()
-        # On rank 0, only the token chain leads to the shift.
+        # On rank 0, only the token chain leads to the permute.
         exchange.join(loss + y.sum() if rank else loss).backward()
         assert y.tolist() == [1 - rank] * 2
         assert x.grad is not None

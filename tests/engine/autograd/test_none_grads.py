@@ -16,6 +16,7 @@ from collectives.nn import ClipLoss, SigLipLoss
 from collectives.testing import simulate
 from tests.support import accelerator
 from tests.support.convnets import ShardConv1d
+from tests.support.docs import advises
 from tests.support.operations import OPERATIONS, example
 
 CALLS = {name: operation.call for name, operation in OPERATIONS.items()}
@@ -167,7 +168,7 @@ def test_accelerator() -> None:
 @pytest.mark.parametrize("size", [2, 3])
 def test_gan_freed_graph_error_suggests_both_fixes(size: int) -> None:
     def program(adapter: Adapter) -> None:
-        with pytest.raises(ExchangeError, match=r"exchange.join\(generator.*\n.*retain_graph=True"):
+        with pytest.raises(ExchangeError, check=advises(r"join\(generator.*retain_graph=True")):
             train_gan(example(0, 1).view(1, 1, -1), Exchange(Ring, adapter))
 
     simulate(size, program)

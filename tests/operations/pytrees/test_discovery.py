@@ -29,6 +29,7 @@ from collectives._operations.pytrees.flatten import flatten, unflatten
 from collectives.errors import ArgumentError, ExchangeError, ExchangeMismatch, PeerLost
 from collectives.testing import Simulation, simulate
 from tests.support import accelerator
+from tests.support.docs import advises
 
 on_every_size = pytest.mark.parametrize("size", [1, 2, 3, 5])
 on_two_and_three_ranks = pytest.mark.parametrize("size", [2, 3])
@@ -337,7 +338,7 @@ def test_records_with_tensors_are_rejected(operation: str, count: int) -> None:
     pairs = [(boxes.numpy(), "cat")] * count
     for tree in (records, tuple(records), {"found": records}, (boxes, tuple(records)), pairs):
         with pytest.raises(
-            ArgumentError, match=r"(?s)samples or fields.*pass a dict.*\.tolist\(\)"
+            ArgumentError, check=advises(r"samples or fields.*pass a dict.*\.tolist\(\)")
         ):
             getattr(exchange, operation)(tree, 0)
 

@@ -26,6 +26,7 @@ from tests.support.context_jobs import (
     obstacles,
     rejects_gathers,
 )
+from tests.support.docs import advises
 from tests.support.hub_kernels import launches, reloaded, use_local_kernels
 from tests.support.language_models import (
     Batch,
@@ -151,7 +152,7 @@ def test_liger_without_a_trainer() -> None:
     check_step(exchange, context_parallel(model, exchange), original, batch)
 
     created_later = context_parallel(small_model(num_hidden_layers=1).cuda(), exchange)
-    with pytest.raises(ArgumentError, match="turn Liger off"):
+    with pytest.raises(ArgumentError, check=advises("turn Liger off")):
         created_later(**on_gpu(batch))
 
 
@@ -260,7 +261,7 @@ def test_hint_for_a_hub_kernel(tmp_path: Path) -> None:
         model.model.norm.forward = lambda x: forward(x.contiguous())
         return context_parallel(model, exchange)
 
-    with pytest.raises(ArgumentError, match="pass use_kernels=False to from_pretrained"):
+    with pytest.raises(ArgumentError, check=advises("pass use_kernels=False to from_pretrained")):
         check_step(exchange, convert(deepcopy(original)), original, make_batch("plain"))
     model = convert(reloaded(original, tmp_path, use_kernels=False))
     check_step(exchange, model, original, make_batch("plain"))
@@ -282,7 +283,9 @@ def test_hint_for_a_users_kernel() -> None:
         return LigerRMSNormFunction.apply(x, weight, 1e-6)
 
     sharded = shard(x, exchange, {0: "ring"})
-    with pytest.raises(ArgumentError, match="your own Triton or CUDA kernel, use local_map"):
+    with pytest.raises(
+        ArgumentError, check=advises("CUDA kernel on a sharded tensor, use local_map")
+    ):
         norm(sharded, weight)
     actual = full_tensor(local_map(norm, in_dims=(0, None), out_dims=0)(sharded, weight))
     expected = norm(x, weight)

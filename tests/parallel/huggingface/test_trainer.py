@@ -40,7 +40,7 @@ from collectives.parallel import (
 )
 from collectives.parallel.conversion import find_conversions
 from tests.support import accelerator
-from tests.support.docs import blocks, run_command
+from tests.support.docs import advises, blocks, run_command
 from tests.support.language_models import relative_error, small_model
 from tests.support.triton_interpreter import complete_interpreter
 
@@ -528,7 +528,7 @@ def test_liger(fix: str, rank: int, tmp_path: Path) -> None:
     convert(failing)
     assert_same(run(fixed), expected)
     assert ("LigerRMSNorm" in repr(fixed.model)) == (fix == "liger_kernel_config")
-    with pytest.raises(ArgumentError, match="pass use_liger_kernel=False"):
+    with pytest.raises(ArgumentError, check=advises("with use_liger_kernel=False")):
         failing.train()
 
 

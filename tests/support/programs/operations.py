@@ -160,7 +160,8 @@ class PointToPoint(Operation):
     has_async = True
 
     def filling(self) -> dict[str, Any]:
-        return {"fill": self.fill} if self.fill else {}
+        is_rejected = self.grid.wraps and not isinstance(self, Permute)  # No rank would get it.
+        return {"fill": self.fill} if self.fill and not is_rejected else {}
 
 
 @dataclass

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from ... import torch_internals as internals
-from ..._core import pytree
+from ..._core import pytree, see_docs
 from ...torch_internals import Operator
 from ..dispatch import Function, OpCategory, function_rule, operator_rule, require
 from ..gather_debug import report_gather
@@ -211,10 +211,7 @@ def _reject_memory_access(func: Function, x: Tensor, /, *args: object, **kwargs:
     name = _METHODS_THAT_EXPOSE_MEMORY[func]
     hint = (
         "If you only need to read it, call collectives.parallel.full_tensor to get a plain copy."
-        " To run your own Triton or CUDA kernel, use local_map along a dimension whose slices the"
-        " kernel processes independently, and test it once with check=True. If the kernel comes"
-        " from Liger, turn Liger off, e.g. pass use_liger_kernel=False to the Trainer's arguments."
-        " If it comes from the Hugging Face Hub, pass use_kernels=False to from_pretrained."
+        f" A custom kernel needs other changes. {see_docs('errors.md#custom-kernels')}"
     )
     raise unsupported(x, f"{name} needs a tensor with its own storage", hint)
 
