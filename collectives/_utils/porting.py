@@ -137,7 +137,8 @@ def _is_barrier(node: ast.expr) -> bool:
             return _is_barrier(started)
         case ast.Call(args=[argument, *_]):
             return _is_temporary(argument)
-    return False
+        case _:
+            return False
 
 
 def _is_temporary(node: ast.expr) -> bool:
