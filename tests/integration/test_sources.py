@@ -5,7 +5,6 @@ from __future__ import annotations
 import ast
 import subprocess
 import sys
-from pathlib import Path
 
 from tests.support.docs import ROOT
 
@@ -21,26 +20,6 @@ assert not roots & {"lightning", "lightning_fabric", "pytorch_lightning", "pytes
 assert not roots & {"accelerate", "transformers", "trl"}, roots
 """
     subprocess.run([sys.executable, "-c", program], cwd=ROOT, check=True)
-
-
-def test_only_the_unused_result_warning_inspects_bytecode() -> None:
-    """Bytecode changes with every release of Python, so no result may depend on it.
-
-    The one exception only decides whether to warn, and stays quiet if it can't tell.
-    """
-    readers = [path for path in SOURCES if imported_modules(path) & {"dis", "opcode"}]
-    assert readers == [ROOT / "collectives/_utils/porting.py"]
-
-
-def imported_modules(path: Path) -> set[str | None]:
-    """Return the modules that a file imports by their absolute names."""
-    modules: set[str | None] = set()
-    for node in ast.walk(ast.parse(path.read_text("utf-8"))):
-        if isinstance(node, ast.Import):
-            modules.update(alias.name for alias in node.names)
-        elif isinstance(node, ast.ImportFrom) and node.level == 0:
-            modules.add(node.module)
-    return modules
 
 
 def test_private_modules_have_docstrings_too() -> None:

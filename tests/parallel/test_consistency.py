@@ -14,6 +14,7 @@ from collectives import Adapter, Exchange, Mesh, Ring
 from collectives.errors import ExchangeMismatch
 from collectives.parallel.consistency import check_same_sample, sample_weights, share_random_state
 from collectives.testing import simulate
+from tests.support.docs import advises
 
 
 def test_one_different_sample_raises_on_every_rank() -> None:
@@ -23,7 +24,7 @@ def test_one_different_sample_raises_on_every_rank() -> None:
         check_same_sample([sample, sample[::2], sample[0], sample[:0]], exchange, (0, 1), "shard")
         check_same_sample([sample + exchange.rank // 2], exchange, [1], "shard")
         for other in (sample.flip(0), sample.view(2, 3)):
-            with pytest.raises(ExchangeMismatch, match="distributed_sampler"):
+            with pytest.raises(ExchangeMismatch, check=advises("distributed_sampler")):
                 check_same_sample([sample if exchange.rank else other], exchange, (0, 1), "shard")
 
     simulate(4, program)

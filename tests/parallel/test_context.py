@@ -31,6 +31,7 @@ from tests.support.context_jobs import (
     run,
     sharded_if_converted,
 )
+from tests.support.docs import advises
 from tests.support.language_models import (
     NanoGPT,
     relative_error,
@@ -66,7 +67,7 @@ def test_invalid_calls_are_rejected() -> None:
             context_parallel(other := nn.Identity(), exchange, embedding=other, method="ulysses")
         with pytest.raises(ArgumentError, match="contains the same axis twice"):
             context_parallel(deepcopy(original), exchange, axis=(0, "ring"))(**plain)
-        with pytest.raises(ExchangeMismatch, match="distributed_sampler"):
+        with pytest.raises(ExchangeMismatch, check=advises("distributed_sampler")):
             model(**{name: x.roll(exchange.rank, 0) for name, x in plain.items()})
         model(**plain).loss.backward()
         torch.optim.SGD(model.parameters(), lr=1e-3).step()  # The gradients were not reduced.

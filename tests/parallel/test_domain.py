@@ -30,6 +30,7 @@ from collectives.parallel import domain_parallel, full_tensor, shard, to_local
 from collectives.testing import simulate
 from tests.support import accelerator
 from tests.support.convnets import ResNet, UNet, check_model, flat_gradients, relative_error
+from tests.support.docs import advises
 from tests.support.lightning_runners import GroupEnvironment
 from tests.support.sharded import MESHES
 
@@ -132,7 +133,7 @@ def test_invalid_inputs_raise() -> None:
     def program(adapter: Adapter) -> None:
         exchange = Exchange(Ring, adapter)
         model = convert(nn.ReLU(), exchange)
-        with pytest.raises(ExchangeMismatch, match="distributed_sampler"):
+        with pytest.raises(ExchangeMismatch, check=advises("distributed_sampler")):
             model(EXAMPLE + exchange.rank)
         with pytest.raises(ExchangeMismatch, match="different samples"):
             model(EXAMPLE, timestep=torch.tensor(exchange.rank))
@@ -345,7 +346,7 @@ def test_ddp_on_accelerator_matches_without_host_syncs() -> None:
         model, images, labels = make_job(dense)
         images, labels = images.to(device), labels.to(device)
         ddp = nn.parallel.DistributedDataParallel(convert(model.to(device), exchange))
-        with pytest.raises(ExchangeMismatch, match="distributed_sampler"):
+        with pytest.raises(ExchangeMismatch, check=advises("distributed_sampler")):
             model(images + exchange.rank)
         for step in range(12):  # DDP synchronizes to time its first ten steps.
             model.zero_grad()

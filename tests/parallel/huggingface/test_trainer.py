@@ -955,7 +955,7 @@ def test_a_forgotten_line_raises(rank: int, tmp_path: Path) -> None:
         trainer = plain(tmp_path)
         context_parallel(trainer.model, Exchange(Ring, HFTrainerAdapter(trainer)))
         for stage in (trainer.train, trainer.evaluate):
-            with pytest.raises(ExchangeMismatch, match=r"HFTrainerAdapter\(trainer, replicate="):
+            with pytest.raises(ExchangeMismatch, check=advises("use HFTrainerAdapter")):
                 stage()
 
 

@@ -28,6 +28,7 @@ from collectives import Exchange, Mesh, distributed_sampler
 from collectives.errors import ArgumentError, ExchangeMismatch
 from collectives.parallel import ShardedTensor, context_parallel
 from tests.support import accelerator, cuda_emulator
+from tests.support.docs import advises
 from tests.support.language_models import (
     Batch,
     loss_and_gradient,
@@ -144,7 +145,7 @@ def test_fabric(world_size: int) -> None:
     model = fabric.setup(context_parallel(small_model(), exchange, axis="context"))
     train(model, fabric.setup_dataloaders(make_loader(exchange)))
     check_trained(model)
-    with pytest.raises(ExchangeMismatch, match="distributed_sampler"):
+    with pytest.raises(ExchangeMismatch, check=advises("distributed_sampler")):
         train(model, fabric.setup_dataloaders(DataLoader(DATASET)))
 
 
