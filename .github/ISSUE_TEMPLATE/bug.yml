@@ -4,7 +4,7 @@ labels: [bug]
 body:
   - type: markdown
     attributes:
-      value: Before filing, check docs/troubleshooting.md, which explains the most common error messages.
+      value: Before filing, check docs/errors.md for common errors, and docs/troubleshooting.md for hangs and wrong results.
   - type: textarea
     id: problem
     attributes:

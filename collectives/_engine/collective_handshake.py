@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NoReturn
 
 from .._protocol.checksum import head_sum
-from .._protocol.diagnosis import CORRECT_CAT_SIZES
 from .._protocol.envelope import Route, encode_description
 from ..errors import ExchangeMismatch
 from .gradient_flow import loses_gradient, lost_gradient_error
@@ -71,7 +70,9 @@ def _report_wrong_size(call: Call, handshake: Handshake, payload: Payload) -> No
             if size != expected:
                 raise ExchangeMismatch(
                     f"the sizes differ: rank {peer} sends a chunk of size {size}, but rank {rank}"
-                    f" expects size {expected} in {plan.operation}.\n{CORRECT_CAT_SIZES}"
+                    f" expects size {expected} in {plan.operation}.\nMake sure cat_sizes= lists the"
+                    " size of the chunk coming from each rank, or remove it and pass"
+                    " shapes='discover' on all ranks."
                 )
     # Our sizes were all correct, so another rank must have found the mismatch. It won't reply to
     # this envelope, and waiting for it will raise that rank's error here.

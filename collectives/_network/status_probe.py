@@ -592,7 +592,7 @@ def _hint(wait: Wait, straggler: Straggler) -> str:
         )
     if straggler.state == "held up":
         return (
-            f"Those rank numbers refer to the other group. See the error on rank {straggler.rank}."
+            f"See the error on rank {straggler.rank}. Those rank numbers refer to the other group."
         )
     if straggler.state == "signaled":
         return (

@@ -223,7 +223,7 @@ class Selection:
                 )
                 hint = (
                     "Use DDP instead, and carry over any optimizer, scheduler and clipping settings"
-                    " from a DeepSpeed config. FSDP2 has its own way to keep per-rank weights."
+                    " from a DeepSpeed config. FSDP2 can also keep per-rank weights."
                     f" {see_docs('howto/per_rank_weights.md#large-models-experts-with-fsdp2')}"
                 )
                 raise rank_error(exchange, self.operation, problem, hint, kind=ContextError)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import inspect
 import linecache
+import re
 import sys
 import traceback
 import warnings
@@ -15,10 +16,10 @@ from typing import cast
 import torch
 
 from .call_site import CallSite, find_call_site
-from .reporting import see_docs
+from .reporting import Ranked, rank_error, see_docs
 
-# The tensor methods that can return the same memory, which torch.distributed would write through.
-_ALIASES = {"contiguous", "detach", "flatten", "reshape", "squeeze", "to", "unsqueeze", "view"}
+# Matches the functions that create a tensor, such as torch.zeros, x.new_empty and x.clone.
+_FACTORY = re.compile(r"(new_)?(zeros|ones|empty|full|tensor|arange|randn?|clone)(_like)?|.*Tensor")
 
 _USE_PERMUTE = (
     "Make the same call on both ranks instead: received = permute(x, [(src, dst)]). The receiver"
@@ -35,10 +36,10 @@ _REPLACEMENTS = {
 # People tend to just delete a rejected keyword, so this is our one chance to explain a difference.
 _FOREIGN_KEYWORDS = {
     "sync_grads": (
-        "This call is always differentiable, so detach x for sync_grads=False. Unlike Lightning's"
-        " all_gather, ours concatenates, so pass x[None] to stack."
+        "This call is always differentiable, so detach x if you passed sync_grads=False. Unlike"
+        " Lightning's all_gather, ours concatenates, so pass x[None] to stack."
     ),
-    "reduce_op": "Pass op= instead. Unlike Fabric's all_reduce, ours sums by default.",
+    "reduce_op": "Unlike Fabric's all_reduce, ours takes op= and sums by default.",
     "group": (
         "An Exchange gets its group from the adapter, so pass group= there. Any rank that you pass"
         " to its operations is then a rank in that group."
@@ -54,6 +55,15 @@ def reject_omitted_operation(owner: str, name: str) -> None:
     """Raise an AttributeError with a hint if ``name`` is an operation that we deliberately omit."""
     if name in _REPLACEMENTS:
         raise AttributeError(f"{owner} has no {name}. {_REPLACEMENTS[name]}")
+
+
+def output_list_error(where: Ranked) -> Exception:
+    """Return the error for ``all_gather(parts, x)``, which passes ``x`` as ``dim``."""
+    hint = (
+        "The result is returned, so there's no argument for an output tensor or list. To get one"
+        " tensor per rank, use all_gather(x[None]).unbind()."
+    )
+    return rank_error(where, "all_gather", "dim must be an int, got a tensor", hint)
 
 
 def explain_keywords(
@@ -115,7 +125,7 @@ def _discards_result(site: CallSite, function: str) -> bool:
     Returns ``False`` if the source isn't available.
     """
     try:
-        module = ast.parse("".join(linecache.getlines(site.filename)))
+        module = ast.parse("".join(linecache.getlines(site.filename)), site.filename)
     except Exception:  # noqa: BLE001 - A warning is never worth stopping the job.
         return False
     line = site.line
@@ -124,9 +134,8 @@ def _discards_result(site: CallSite, function: str) -> bool:
             continue
         if node is module.body[-1]:  # A notebook displays the value of a cell's last statement.
             return False
-        match node.value:
-            case ast.Call(ast.Name(name) | ast.Attribute(attr=name)) if name == function:
-                return not _is_barrier(node.value)
+        if _called_name(node.value) == function:
+            return not _is_barrier(node.value)
     return False
 
 
@@ -135,14 +144,16 @@ def _is_barrier(node: ast.expr) -> bool:
     match node:
         case ast.Call(ast.Attribute(ast.Call() as started, "wait")):
             return _is_barrier(started)
-        case ast.Call(args=[argument, *_]):
-            return _is_temporary(argument)
+        case ast.Call(args=[ast.Constant(), *_]):
+            return True
         case _:
-            return False
+            return any(_FACTORY.fullmatch(_called_name(child)) for child in ast.walk(node))
 
 
-def _is_temporary(node: ast.expr) -> bool:
+def _called_name(node: ast.AST) -> str:
+    """Return the name of the function or method that ``node`` calls, or an empty string."""
     match node:
-        case ast.Call(ast.Attribute(tensor, method)) if method in _ALIASES:
-            return _is_temporary(tensor)
-    return isinstance(node, ast.Call | ast.Constant)
+        case ast.Call(ast.Name(name) | ast.Attribute(attr=name)):
+            return name
+        case _:
+            return ""

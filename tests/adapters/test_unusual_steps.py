@@ -302,7 +302,7 @@ def step_of_guide(containing: str) -> Any:
 
 ADVICE = {
     "fine-tuning": "Create LightningAdapter(self) in the outermost LightningModule",
-    "shared exchange": "zero = exchange.join(torch.zeros(()))",
+    "shared exchange": "A step has multiple backward passes",
     "kept loss": "A step has multiple backward passes",
 }
 

@@ -737,7 +737,7 @@ HINTS["leftover_sync_grads"] = Hint(
 
 HINTS["leftover_reduce_op"] = Hint(
     mistake=lambda ring, x: ring.all_reduce(x, reduce_op="mean"),  # type: ignore[call-overload]
-    words="Pass op= instead. Unlike Fabric's all_reduce, ours sums by default",
+    words="Unlike Fabric's all_reduce, ours takes op= and sums by default",
     fixed=lambda ring, x: ring.all_reduce(x, op="mean"),
     single_process=lambda batches: [torch.stack(batches).mean(0)] * 3,
     batch_sizes=EVEN,

@@ -83,6 +83,10 @@ def check_warns_at_last_line(source: str, text: str) -> None:
         "ring.all_reduce([each.data for each in [state.x]])",
         "ring.all_reduce({name: each for name, each in vars(state).items() if name})",
         "ring.all_reduce(x.to(ring.device))",
+        "ring.all_reduce(x.float())",
+        "ring.all_reduce(x.narrow(0, 0, 1))",
+        "ring.all_reduce(list(vars(state).values()))",
+        "model = torch.nn.Linear(1, 1)\nring.broadcast(model.state_dict(), 0)",
         "ring.exchange(to_left=None, to_right=x, async_op=True).wait()",
         "tensor = x\nring.all_reduce(tensor, str('sum'))",
         "state.tensor = x\nring.all_reduce(state.tensor)",
@@ -121,6 +125,7 @@ def test_unused_result_warns_once_at_its_line(source: str) -> None:
         "functional.all_reduce(x.new_ones(1))",
         "ring.all_reduce(x.clone())",
         "ring.all_reduce(0)",
+        "ring.all_reduce([torch.ones(1) * ring.rank])",
         "ring.all_reduce(torch.FloatTensor([0]))",
         "zeros = torch.zeros\nring.all_reduce(zeros(1).view(1))",
         "work = ring.all_reduce(0, async_op=True)\nwork.wait()",
@@ -272,6 +277,12 @@ def test_output_argument_is_rejected() -> None:
     for call in (ring.all_gather, ring.reduce_scatter, ring.all_to_all):
         with pytest.raises(ArgumentError, match="The result is returned"):
             call(torch.empty(1), x)
+
+
+def test_functional_gather_into_a_list_shows_the_replacement() -> None:
+    gather: Any = functional.all_gather
+    with pytest.raises(ArgumentError, match=r"got a tensor.* all_gather\(x\[None\]\)\.unbind"):
+        gather([torch.empty(1)], torch.ones(1))
 
 
 @pytest.mark.parametrize("name", sorted(row for row in TABLE if hasattr(Exchange, row)))

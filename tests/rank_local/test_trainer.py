@@ -28,6 +28,7 @@ from collectives import (
 )
 from collectives.errors import ArgumentError, ContextError, ExchangeClosed, ExchangeMismatch
 from tests.support import accelerator
+from tests.support.docs import advice_for
 from tests.support.rank_local_jobs import (
     CLIP,
     CLIPPED,
@@ -642,7 +643,7 @@ def test_pipeline_whose_loss_is_on_one_rank_warns(
     with library_warnings() as messages:
         make_trainer().fit(Module(LastLoss()), loader(rank))
     assert len(messages) == (rank < world_size - 1)
-    assert all("exchange.all_reduce(own_loss)" in message for message in messages)
+    assert all("exchange.all_reduce(own_loss)" in advice_for(message) for message in messages)
 
 
 @pytest.mark.slow
