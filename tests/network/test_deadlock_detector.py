@@ -23,6 +23,7 @@ from collectives.errors import (
     ExchangeTimeout,
     PeerLost,
 )
+from tests.support.docs import advice_for
 from tests.support.systems import has_gil
 from tests.support.transports import TRANSPORTS, use_transport
 
@@ -47,7 +48,7 @@ def test_stall_warning_names_the_straggler(rank: int, monkeypatch: pytest.Monkey
         assert line.startswith("rank 0 is not in an exchange on this group")
         assert "Its last one was exchange #1" in line
         assert "test_deadlock_detector.py:" in line
-        assert "even_steps" in line
+        assert "even_steps" in advice_for(line)
 
 
 @pytest.mark.slow
