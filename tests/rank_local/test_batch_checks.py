@@ -149,8 +149,8 @@ def test_following_the_hint_for_a_pipeline_matches_a_single_process(rank: int) -
         make_trainer(use_distributed_sampler=True).fit(Pipeline(rank))
     half_fixed = Pipeline(rank)
     rank_local(half_fixed, half_fixed.exchange, "stages", samples="same")
-    next_hint = r"distributed_sampler\(dataset, exchange, replicate=exchange.topology.axes\)"
-    with pytest.raises(ExchangeMismatch, match=next_hint):
+    next_hint = r"distributed_sampler\(dataset, exchange, replicate=.* every axis whose ranks share"
+    with pytest.raises(ExchangeMismatch, check=advises(next_hint)):
         make_trainer(use_distributed_sampler=True).fit(half_fixed)
     module = FixedPipeline(rank)
     make_trainer(use_distributed_sampler=True, max_epochs=2).fit(module)

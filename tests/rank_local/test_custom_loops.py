@@ -257,9 +257,10 @@ def test_rejections_with_plain_ddp(rank: int) -> None:
         DistributedDataParallel(nn.Sequential(marked()))(x)
     with pytest.raises(ContextError, match="call rank_local on it again"):
         copy.deepcopy(marked())(x)
-    for unready in (nn.LazyLinear(1), nn.Linear(1, 1, device="meta")):
-        with pytest.raises(ArgumentError, match="bias is lazy or on the meta device"):
-            rank_local(unready, exchange, "bias", samples="own")
+    with pytest.raises(ArgumentError, match="bias is lazy"):
+        rank_local(nn.LazyLinear(1), exchange, "bias", samples="own")
+    with pytest.raises(ArgumentError, match="bias is on the meta device"):
+        rank_local(nn.Linear(1, 1, device="meta"), exchange, "bias", samples="own")
     sharded = marked()
     fully_shard(sharded)
     with pytest.raises(ContextError, match="the model is managed by FSDP or DeepSpeed"):

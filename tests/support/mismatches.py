@@ -963,9 +963,8 @@ def detectable_cases(row: str, topology: str) -> list[Case]:
     if topology not in topologies_of(row):
         return []
     cases = [case for case in cases_of(row, topology) if case.backward and not case.first_odd_rank]
-    return [
-        case for case in cases if not isinstance(case.odd, Limit) and case.parameter not in LOCAL
-    ]
+    cases = [case for case in cases if not isinstance(case.odd, Limit)]
+    return [case for case in cases if case.parameter not in LOCAL and case.odd is not UNUSED_FILL]
 
 
 def async_cases(row: str) -> list[Case]:

@@ -1053,8 +1053,7 @@ def test_a_forgotten_line_in_a_plain_loop_raises(rank: int, tmp_path: Path) -> N
     with launch(tmp_path / "store", rank, 2):
         loop = Loop(tmp_path)
         context_parallel(loop.model, Exchange(Ring, HFTrainerAdapter(loop.accelerator)))
-        hint = r"HFTrainerAdapter\(accelerator, replicate='ring', model=model\)"
-        with pytest.raises(ExchangeMismatch, match=hint):
+        with pytest.raises(ExchangeMismatch, check=advises("Accelerate, use HFTrainerAdapter")):
             loop.run()
 
         loop = Loop(tmp_path)
