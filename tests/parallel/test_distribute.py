@@ -475,7 +475,7 @@ def test_a_gradient_needs_a_reduction(size: int) -> None:
     def program(adapter: Adapter) -> None:
         exchange = Exchange(Ring, adapter)
         y = shard(FIELD.clone().requires_grad_(), exchange, {2: 0})
-        with pytest.raises(ArgumentError, check=advises("Pass reduction='mean'")):
+        with pytest.raises(ArgumentError, check=advises(r'to_local\(y, reduction="mean"\)')):
             to_local(y)
         with pytest.raises(ArgumentError, match="must be 'mean' or 'sum'"):
             to_local(y, reduction="none")  # type: ignore[arg-type]
