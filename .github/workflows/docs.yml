@@ -8,7 +8,7 @@ permissions:
 concurrency:
   group: pages
 env:
-  CPU_TORCH: "1" # See the Makefile.
+  CPU_TORCH: "1" # See .ci/environments.mk.
 jobs:
   build:
     runs-on: ubuntu-24.04

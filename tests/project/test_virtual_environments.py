@@ -36,9 +36,9 @@ esac
 def clone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Run each test in a copy of the files that the Makefile needs."""
     monkeypatch.chdir(tmp_path)
-    Path(".ci").mkdir()
+    shutil.copytree(ROOT / ".ci", ".ci")
     Path("bin").mkdir()
-    for name in ("Makefile", "pyproject.toml", "constraints.txt", ".ci/environments.py"):
+    for name in ("Makefile", "pyproject.toml", "constraints.txt"):
         shutil.copy(ROOT / name, name)
 
 

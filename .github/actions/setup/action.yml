@@ -22,9 +22,9 @@ runs:
       with:
         python-version: ${{ inputs.python }}
         cache: pip
-        # The CUDA libraries are pinned in the Makefile. Adding it to the cache key means that only
-        # the jobs that need those libraries restore the much larger cache.
+        # The CUDA libraries are pinned in environments.mk. Adding it to the cache key means that
+        # only the jobs that need those libraries restore the much larger cache.
         cache-dependency-path: |
           pyproject.toml
           constraints.txt
-          ${{ inputs.emulator == 'true' && 'Makefile' || '' }}
+          ${{ inputs.emulator == 'true' && '.ci/environments.mk' || '' }}
