@@ -149,14 +149,20 @@ def install(directory: Path, arguments: "list[str]") -> None:
     # If a wheel is missing, fail immediately instead of compiling a package such as NumPy.
     options = ["--only-binary", ":all:", "--no-user", "--no-compile"]
     command = [python, "-m", "pip", "install", *options, *arguments]
+    ready = directory / READY
+    was_ready = ready.exists()
+    if was_ready:  # If we're interrupted, the next run starts over.
+        ready.unlink()
     if subprocess.call(command, env=isolated_variables()):
+        if was_ready:  # pip usually fails while downloading, before it has changed anything.
+            ready.touch()
         sys.exit(
             f"pip couldn't install into {directory}, which uses Python "
             f"{describe(python).split()[0]}. If it found no matching version of a package, that "
             "package may not have a wheel for this Python or platform. See "
             '"Python versions" in docs/testing.md for how to use another Python.'
         )
-    (directory / READY).touch()
+    ready.touch()
 
 
 def explain_variable(variable: str, oldest: str, newest: str) -> str:

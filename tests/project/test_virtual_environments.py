@@ -145,6 +145,32 @@ def test_interrupted_creation_starts_over() -> None:
     assert installs() == ["3.12.1"]
 
 
+def test_interrupted_second_installation_starts_over() -> None:
+    fake_python("3.12.1", name="python3")
+    assert run("make", "demo").returncode == 0
+    interpreter = Path(".venv-cpu/bin/python")
+    interrupted = "touch .venv-cpu/half-installed && kill 0 && echo"
+    script = interpreter.read_text()
+    interpreter.write_text(script.replace('install") echo', f'install") {interrupted}'))
+    assert run("make", "test").returncode != 0
+    assert Path(".venv-cpu/half-installed").exists()
+
+    assert run("make", "demo").returncode == 0
+    assert installs() == ["3.12.1", "3.12.1"]
+    assert not Path(".venv-cpu/half-installed").exists()
+
+
+def test_failed_second_installation_keeps_the_environment() -> None:
+    fake_python("3.12.1", name="python3")
+    assert run("make", "demo").returncode == 0
+    interpreter = Path(".venv-cpu/bin/python")
+    interpreter.write_text(interpreter.read_text().replace("exit 0", "exit 1"))
+    assert "pip couldn't install" in run("make", "test").stderr
+
+    assert run("make", "demo").returncode == 0
+    assert installs() == ["3.12.1", "3.12.1"]  # The second one is the attempt that failed.
+
+
 def test_environment_is_recreated_if_its_python_was_uninstalled() -> None:
     fake_python("3.12.1", name="python3")
     run("make", "demo")
