@@ -176,8 +176,10 @@ def gather_samples(
         UserWarning: If duplicates don't match their first row, but not enough of them to raise the
             error above. They're dropped, since they may just be padding samples that went through a
             stochastic model or were in a wider batch. To allow for TF32 and autocast, there's no
-            warning for float32 or 16-bit values that are within about 10% of each other. Whole
-            numbers still use the strict tolerance.
+            warning if each float32 or 16-bit value differs from the first row's value ``y`` by at
+            most ``0.05 * (abs(y) + scale)``, where ``scale`` is the largest magnitude in that row,
+            capped at 1. For example, ``[0.95, 0.05]`` matches ``[0.99, 0.01]``. Two whole numbers
+            still use the strict tolerance.
 
     Example:
         >>> def program(adapter):
