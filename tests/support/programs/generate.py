@@ -20,7 +20,7 @@ from hypothesis import strategies as st
 
 from .choices import Choices
 from .grid import Grid
-from .local import ALWAYS_TRAINED, FINITE, KEPT, LAYOUTS, LEAVES, POISONS, Expression
+from .local import ALWAYS_TRAINED, FINITE, KEPT, LAYOUTS, LEAVES, POISONS, SHAPE, Expression
 from .operations import COMMON_KINDS, KINDS, Operation, PointToPoint, RingPass, SameLoss, Shift
 from .program import (
     Call,
@@ -461,6 +461,11 @@ class _StepWriter:
 
         is_async = is_async and operation.has_async
         waits_later = is_async and choose.chance(0.75)
+        # Resizing an input saves a tensor for backward. If only some ranks resize, their graphs
+        # differ: a pass that enters a checkpoint through this call only recomputes it on those.
+        is_resized = {operation.input_shape(rank) != SHAPE for rank in features.ranks}
+        if features.needs_equal_graphs and self.enclosing and len(is_resized) > 1:
+            waits_later = False
         async_op = features.ranks if is_async else ()
         if is_async and not waits_later and not operation.is_collective and choose.chance(0.5):
             async_op = features.some_ranks()
