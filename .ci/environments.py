@@ -10,8 +10,9 @@ import re
 import shutil
 import subprocess
 import sys
+from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import NamedTuple
+from typing import Iterator, NamedTuple  # noqa: UP035 - Python 3.6 needs this Iterator.
 
 # The Python versions that have wheels for the pins in constraints.txt.
 OLDEST = "3.10"
@@ -20,7 +21,8 @@ COMMON = "3.12"  # The version that error messages suggest, if it's supported.
 
 # This file is written first and never removed, so we still recognize an unfinished environment.
 MARKER = "created-by-torch-collectives"
-# This file is written once an installation succeeds. Without it, packages may be half installed.
+# This file is removed during each installation and written once it succeeds. Without it, packages
+# may be half installed.
 READY = "ready"
 
 # With any of these settings, pip would install somewhere other than the environment it runs in.
@@ -116,7 +118,7 @@ def create(directory: Path, python: str, supported: Supported, *, switch: bool) 
     if can_reuse(directory, python, switch=switch):
         return
     check_version(python, supported)
-    if (directory / READY).exists():
+    if (directory / MARKER).exists():
         print(f"Recreating {directory} with {python}.", flush=True)
     directory.mkdir(exist_ok=True)
     (directory / MARKER).touch()
@@ -153,7 +155,10 @@ def install(directory: Path, arguments: "list[str]") -> None:
     was_ready = ready.exists()
     if was_ready:  # If we're interrupted, the next run starts over.
         ready.unlink()
-    if subprocess.call(command, env=isolated_variables()):
+    status = subprocess.call(command, env=isolated_variables())
+    if status < 0:
+        sys.exit(f"pip was killed by signal {-status}. Run your command again to start over.")
+    if status > 0:
         if was_ready:  # pip usually fails while downloading, before it has changed anything.
             ready.touch()
         sys.exit(
@@ -163,6 +168,24 @@ def install(directory: Path, arguments: "list[str]") -> None:
             '"Python versions" in docs/testing.md for how to use another Python.'
         )
     ready.touch()
+
+
+@contextmanager
+def locked(directory: Path) -> Iterator[None]:
+    """Take turns with other ``make`` commands, so that a running install doesn't look abandoned."""
+    if sys.platform == "win32" or not (directory / MARKER).exists():
+        yield
+        return
+    import fcntl  # Windows doesn't have this module.
+
+    with (directory / MARKER).open("a") as marker:
+        with suppress(OSError):  # Some network file systems don't support locks.
+            try:
+                fcntl.flock(marker, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                print(f"Waiting for another command that's setting up {directory}.", flush=True)
+                fcntl.flock(marker, fcntl.LOCK_EX)
+        yield
 
 
 def explain_variable(variable: str, oldest: str, newest: str) -> str:
@@ -196,14 +219,16 @@ def main() -> None:
     if options.action is None:
         parser.error("expected an action")
     if options.action == "install":
-        install(options.directory, options.arguments)
+        with locked(options.directory):
+            install(options.directory, options.arguments)
         return
     hint = explain_variable(options.variable, options.oldest, options.newest)
     supported = Supported(options.oldest, options.newest, hint)
-    if options.action == "check":
-        check_version(python_in(options.directory), supported)
-    else:
-        create(options.directory, options.python, supported, switch=options.switch)
+    with locked(options.directory):
+        if options.action == "check":
+            check_version(python_in(options.directory), supported)
+        else:
+            create(options.directory, options.python, supported, switch=options.switch)
 
 
 if __name__ == "__main__":

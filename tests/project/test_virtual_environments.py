@@ -63,6 +63,13 @@ def installs() -> list[str]:
     return Path("installs").read_text().split()
 
 
+def during_next_install(command: str) -> None:
+    """Make the main environment's ``pip install`` run a shell command first."""
+    interpreter = Path(".venv-cpu/bin/python")
+    script = interpreter.read_text()
+    interpreter.write_text(script.replace('install") echo', f'install") {command} && echo'))
+
+
 def test_scripts_can_be_parsed_by_old_pythons() -> None:
     for name in ("environments.py", "windows.py"):
         ast.parse((ROOT / ".ci" / name).read_text("utf-8"), feature_version=(3, 7))
@@ -145,19 +152,30 @@ def test_interrupted_creation_starts_over() -> None:
     assert installs() == ["3.12.1"]
 
 
-def test_interrupted_second_installation_starts_over() -> None:
+@pytest.mark.parametrize("kill", ["kill 0", "kill -9 $$"], ids=["all processes", "only pip"])
+def test_interrupted_second_installation_starts_over(kill: str) -> None:
     fake_python("3.12.1", name="python3")
     assert run("make", "demo").returncode == 0
-    interpreter = Path(".venv-cpu/bin/python")
-    interrupted = "touch .venv-cpu/half-installed && kill 0 && echo"
-    script = interpreter.read_text()
-    interpreter.write_text(script.replace('install") echo', f'install") {interrupted}'))
+    during_next_install(f"touch .venv-cpu/half-installed && {kill}")
     assert run("make", "test").returncode != 0
     assert Path(".venv-cpu/half-installed").exists()
 
-    assert run("make", "demo").returncode == 0
+    assert "Recreating .venv-cpu with python3." in run("make", "demo").stdout
     assert installs() == ["3.12.1", "3.12.1"]
     assert not Path(".venv-cpu/half-installed").exists()
+
+
+def test_second_make_waits_for_a_running_installation() -> None:
+    fake_python("3.12.1", name="python3")
+    assert run("make", "demo").returncode == 0
+    # Keep installing until the other make has printed something, e.g. that it's waiting.
+    other_make = "(make -s demo > other 2>&1 &) && until test -s other; do sleep 0.01; done"
+    during_next_install(f"touch .venv-cpu/package && {other_make}")
+    assert run("make", "test").returncode == 0
+
+    assert Path("other").read_text().startswith("Waiting for another command")
+    assert run("make", "demo").returncode == 0
+    assert Path(".venv-cpu/package").exists()
 
 
 def test_failed_second_installation_keeps_the_environment() -> None:
