@@ -141,10 +141,11 @@ def gather_samples(
             ``{"input_ids": pad_id, "attention_mask": 0}``.
         keep: Pass ``"first"`` on all ranks to skip the duplicate check and allow rows with the same
             id to differ. By default, they must be equal, with NaNs treated as equal. A
-            floating-point value ``x`` may differ by up to ``tolerance * (abs(x) + scale)``, where
-            ``scale`` is the largest magnitude in its row, capped at 1. The tolerance is 1.6e-2 for
-            bfloat16, 2e-3 for float16, 1e-4 for float32 and 1e-12 for float64. Python floats are
-            treated as float32 if float32 can represent them exactly.
+            floating-point value may differ from the first row's value ``y`` by up to
+            ``tolerance * (abs(y) + scale)``, where ``scale`` is the largest magnitude in that row,
+            capped at 1. The tolerance is 1.6e-2 for bfloat16, 2e-3 for float16, 1e-4 for float32
+            and 1e-12 for float64. A Python float counts as a row of its own, and is treated as
+            float32 if float32 can represent it exactly.
         dst: Only return the result on this rank, numbered as in :meth:`Exchange.gather`. By
             default, every rank gets the result. The other ranks still receive the ids, and get the
             same errors and warnings as ``dst``. With more than 3 ranks, some of them also relay
@@ -176,10 +177,9 @@ def gather_samples(
         UserWarning: If duplicates don't match their first row, but not enough of them to raise the
             error above. They're dropped, since they may just be padding samples that went through a
             stochastic model or were in a wider batch. To allow for TF32 and autocast, there's no
-            warning if each float32 or 16-bit value differs from the first row's value ``y`` by at
-            most ``0.05 * (abs(y) + scale)``, where ``scale`` is the largest magnitude in that row,
-            capped at 1. For example, ``[0.95, 0.05]`` matches ``[0.99, 0.01]``. Two whole numbers
-            still use the strict tolerance.
+            warning if float32 and 16-bit values would match with a ``tolerance`` of 0.05 (see
+            ``keep``). For example, the tensor ``[0.95, 0.05]`` matches ``[0.99, 0.01]``. Two whole
+            numbers still use the strict tolerance.
 
     Example:
         >>> def program(adapter):

@@ -181,7 +181,7 @@ def shift_along_line(ring: Exchange, x: Tensor, line: Ring | Callable[[int], Rin
 
 HINTS["topology_of_another_size"] = Hint(
     mistake=lambda ring, x: shift_along_line(ring, x, Ring(4, periodic=False)),
-    words="pass a function of the size that builds this topology with the same options",
+    words="pass Exchange a function that builds this topology for a given size",
     fixed=lambda ring, x: shift_along_line(ring, x, lambda size: Ring(size, periodic=False)),
     single_process=lambda batches: [torch.zeros_like(batches[0]), batches[0], batches[1]],
     batch_sizes=EVEN,
