@@ -144,7 +144,7 @@ def gather_samples(
             floating-point value may differ from the first row's value ``y`` by up to
             ``tolerance * (abs(y) + scale)``, where ``scale`` is the largest magnitude in that row,
             capped at 1. The tolerance is 1.6e-2 for bfloat16, 2e-3 for float16, 1e-4 for float32
-            and 1e-12 for float64. A Python float counts as a row of its own, and is treated as
+            and 1e-12 for float64. Each Python float is compared separately, and is treated as
             float32 if float32 can represent it exactly.
         dst: Only return the result on this rank, numbered as in :meth:`Exchange.gather`. By
             default, every rank gets the result. The other ranks still receive the ids, and get the
