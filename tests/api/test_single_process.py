@@ -33,7 +33,6 @@ from tests.support.docs import ROOT
 from tests.support.fake_world import fake_world
 from tests.support.lightning_runners import make_runtime
 from tests.support.operations import OPERATIONS, example, reference, weights, zeros_if_none
-from tests.support.systems import needs_fork
 
 QUIET: dict[str, Any] = {
     "accelerator": "cpu",
@@ -317,7 +316,9 @@ def test_checkpoint_loads_and_runs(tmp_path: Path) -> None:
     torch.testing.assert_close(program.module()(X), model.mixer.expected(X))
 
 
-@needs_fork
+# This needs a fresh process. If an earlier test has started autograd's threads, a forked child
+# can't run backward.
+@pytest.mark.ranks(1, backend=None, timeout=100)
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 def test_model_runs_in_the_main_process_before_and_after_its_ranks(tmp_path: Path) -> None:

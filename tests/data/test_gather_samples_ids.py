@@ -605,6 +605,8 @@ def make_loader(loop: Loop, exchange: Exchange) -> Any:
         sampler=samplers[loop.sampler],
         num_workers=loop.workers,
         persistent_workers=loop.is_persistent and loop.workers > 0,
+        # From Python 3.14, each worker would otherwise spend seconds importing torch.
+        multiprocessing_context="fork" if loop.workers else None,
     )
 
 

@@ -152,7 +152,14 @@ class Augmented(LightningModule):
         data = RandomCrops()
         sampler = distributed_sampler(data, self.exchange, replicate=1)
         generator = torch.Generator().manual_seed(sampler.rank) if self.has_generator else None
-        return DataLoader(data, sampler=sampler, num_workers=self.num_workers, generator=generator)
+        return DataLoader(
+            data,
+            sampler=sampler,
+            num_workers=self.num_workers,
+            generator=generator,
+            # From Python 3.14, each worker would otherwise spend seconds importing torch.
+            multiprocessing_context="fork" if self.num_workers else None,
+        )
 
     def training_step(self, batch: torch.Tensor) -> torch.Tensor:
         check_same_sample([batch], self.exchange, [1], "shard")
