@@ -6,6 +6,7 @@ These tests use plain torch and Lightning, without our library.
 from __future__ import annotations
 
 import inspect
+import os
 import shlex
 import subprocess
 import sys
@@ -627,6 +628,54 @@ def test_setup_needs_the_other_ranks(rank: int, eager: bool, call: Callable[[], 
 
 
 @pytest.mark.slow
+@reports("unmatched: Con(nect|firm)")
+@accelerator.ranks(3)
+def test_batch_connects_all_of_its_peers_together(rank: int) -> None:
+    """Rank 1 can't connect to rank 0, because rank 0's batch also has a message for rank 2."""
+    if rank == 0:
+        batch = [dist.P2POp(dist.isend, full(0), peer) for peer in (1, 2)]
+        assert is_stuck(lambda: dist.batch_isend_irecv(batch))
+    elif rank == 1:
+        assert is_stuck(lambda: post([], [full(0)]))
+
+
+@pytest.mark.slow
+@reports("unmatched: ncclCommDestroy")
+@pytest.mark.parametrize("fate", ["idles", "aborts", "exits"])
+@accelerator.ranks(2)
+def test_destroy_waits_for_the_other_ranks_on_the_node(rank: int, fate: str) -> None:
+    if rank == 0:
+        assert is_stuck(dist.destroy_process_group)
+    elif fate == "aborts":
+        dist.distributed_c10d._abort_process_group()
+    elif fate == "exits":
+        os._exit(0)
+
+
+@accelerator.ranks(4, group=False)
+def test_destroy_does_not_wait_for_other_nodes(rank: int) -> None:
+    node = rank // 2
+    os.environ[cuda_emulator.MACHINE_VARIABLE] = str(node)
+    accelerator.init_process_group()
+    if node == 0:
+        dist.destroy_process_group()
+
+
+@pytest.mark.slow
+@reports("unmatched: ncclAllReduce")
+@accelerator.ranks(2)
+def test_abort_waits_for_the_kernels_of_other_communicators(rank: int) -> None:
+    other: Any = dist.new_group()
+    connect()
+    if rank == 0:
+        dist.all_reduce(full(0), async_op=True)
+        aborting = threading.Thread(target=other.abort, daemon=True)
+        aborting.start()
+        aborting.join(2)
+        assert aborting.is_alive()
+
+
+@pytest.mark.slow
 @accelerator.ranks(2)
 def test_only_the_first_collective_of_each_kind_blocks_the_host(rank: int, tmp_path: Path) -> None:
     x = full(1)
@@ -707,7 +756,8 @@ def test_receives_in_a_batch_progress_independently(rank: int) -> None:
         for work in dist.batch_isend_irecv([dist.P2POp(function, x, peer)]):
             work.wait()
 
-    dist.barrier()
+    # Connect every pair first, because a batch's connections aren't independent.
+    dist.all_to_all_single(*torch.zeros(2, 3, device=accelerator.device()))
     first, second = full(rank), full(rank)
     # Rank 0's message is only sent after rank 2 has accepted rank 1's, which it lists second.
     if rank == 0:

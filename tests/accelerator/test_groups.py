@@ -266,18 +266,18 @@ def test_private_groups_inherit_the_options_of_their_parent(is_split: bool) -> N
 
 @pytest.mark.slow
 @pytest.mark.reports("unmatched")
-@pytest.mark.parametrize("is_plain_torch", [False, True])
 @pytest.mark.parametrize("subgroup", [False, True])
 @accelerator.ranks(4, timeout=60)
-def test_abort_returns_although_a_peer_has_died(
-    rank: int, subgroup: bool, is_plain_torch: bool
-) -> None:
-    """A collective of rank 1 and a message of rank 2 wait for rank 3."""
+def test_abort_returns_although_a_peer_has_died(rank: int, subgroup: bool) -> None:
+    """Our groups have to be aborted too, because shutting them down would wait for rank 3.
+
+    Only PyTorch's own collective is in flight. If one of our exchanges were, NCCL would make the
+    abort wait for it (see docs/limits.md#experimental-process-group-apis).
+    """
     group = dist.new_group() if subgroup else None
     mesh = Exchange(Mesh((2, 2)), RawDDPAdapter(group), verify=False)
     x = torch.ones(1, device=mesh.device)
-    pairs = [(0, 1), (1, 0), (2, 3), (3, 2)]
-    mesh.permute(x, pairs)
+    mesh.permute(x, [(0, 1), (1, 0), (2, 3), (3, 2)])
     mesh.all_reduce(x, axis=0)
     dist.all_reduce(x, group=group)
     torch.cuda.synchronize()
@@ -286,12 +286,7 @@ def test_abort_returns_although_a_peer_has_died(
         store.wait([f"posted by {other}" for other in range(3)])
         os._exit(0)
 
-    if is_plain_torch:
-        dist.all_reduce(x, group=group)
-    elif rank == 1:
-        mesh.all_reduce(x, axis=0)
-    elif rank == 2:
-        mesh.permute(x, pairs)
+    dist.all_reduce(x, group=group)
     store.set(f"posted by {rank}", "")
     time.sleep(1)
     started = time.monotonic()

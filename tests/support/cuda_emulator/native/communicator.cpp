@@ -5,6 +5,7 @@
 #include <cstring>
 #include <filesystem>
 #include <fstream>
+#include <numeric>
 #include <thread>
 
 #include "counters.h"
@@ -71,8 +72,19 @@ bool runs_one_kernel_at_a_time() {
 }  // namespace
 
 std::vector<int> Communicator::all_gather_on_host(const std::string& purpose, int value) {
+  std::vector<int> all_ranks(size);
+  std::iota(all_ranks.begin(), all_ranks.end(), 0);
+  return all_gather_among(all_ranks, purpose, value);
+}
+
+void Communicator::wait_for_node(const std::string& purpose) {
+  all_gather_among(ranks_on_node, purpose, 0);
+}
+
+std::vector<int> Communicator::all_gather_among(const std::vector<int>& peers,
+                                                const std::string& purpose, int value) {
   std::vector<std::string> incoming;
-  for (int peer = 0; peer < size; peer++) {
+  for (int peer : peers) {
     put(post_message(purpose, Call::kSend, peer, purpose), std::to_string(value));
     incoming.push_back(post_message(purpose, Call::kReceive, peer, purpose));
   }
@@ -121,20 +133,27 @@ void Communicator::launch(cudaStream_t stream, const std::vector<Call>& calls) {
 // by treating each kind of collective as a separate algorithm.
 void Communicator::connect(const std::vector<Call>& calls) {
   if (!ledger::connect(*this, calls)) throw OutOfMemory();
-  std::vector<std::string> replies;
+  std::vector<const Call*> first_messages;
   for (const Call& call : calls) {
     if (call.kind == Call::kCollective) {
       bool is_first = connected_collectives_.insert(call.collective).second;
       if (is_first) all_gather_on_host("ConnectCollectives", 0);
       continue;
     }
-    if (!connected_peers_.emplace(call.kind, call.peer).second) continue;
-    std::string local = "ConnectSender", remote = "ConnectReceiver";
-    if (call.kind == Call::kReceive) std::swap(local, remote);
-    put(post_message(local, Call::kSend, call.peer, local), "");
-    replies.push_back(post_message(remote, Call::kReceive, call.peer, remote));
+    if (connected_peers_.emplace(call.kind, call.peer).second) first_messages.push_back(&call);
   }
-  for (const auto& file : replies) take(file);
+  // A batch connects all of its peers together: a rank doesn't confirm any connection until every
+  // new peer has replied.
+  for (std::string step : {"Connect", "Confirm"}) {
+    std::vector<std::string> replies;
+    for (const Call* call : first_messages) {
+      std::string local = step + "Sender", remote = step + "Receiver";
+      if (call->kind == Call::kReceive) std::swap(local, remote);
+      put(post_message(local, Call::kSend, call->peer, local), "");
+      replies.push_back(post_message(remote, Call::kReceive, call->peer, remote));
+    }
+    for (const auto& file : replies) take(file);
+  }
 }
 
 // We emulate a collective by having every rank send its entire input to every rank.

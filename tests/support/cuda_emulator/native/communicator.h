@@ -45,6 +45,8 @@ class Communicator {
 
   // Blocks the host until all ranks have made the same call, and returns every rank's value.
   std::vector<int> all_gather_on_host(const std::string& purpose, int value);
+  // Blocks the host until the node's other ranks have made the same call.
+  void wait_for_node(const std::string& purpose);
   // Launches all the calls from one ncclGroupEnd as a single kernel.
   void launch(cudaStream_t stream, const std::vector<Call>& calls);
   // Blocks the host until all launched kernels are complete.
@@ -54,6 +56,7 @@ class Communicator {
   const int rank, size, device;
   std::atomic<bool> aborted = false;
   int splits = 0;
+  std::vector<int> ranks_on_node;
 
  private:
   // A call and the files that carry its messages.
@@ -62,6 +65,8 @@ class Communicator {
     std::vector<std::string> outgoing, incoming;
   };
 
+  std::vector<int> all_gather_among(const std::vector<int>& peers, const std::string& purpose,
+                                    int value);
   void connect(const std::vector<Call>& calls);
   Transfer post(const Call& call);
   void execute(const std::vector<Transfer>& transfers) const;

@@ -120,6 +120,7 @@ struct Launch {
 
 thread_local int group_depth = 0;
 thread_local std::vector<Launch> group;
+thread_local bool group_has_abort = false;
 
 ncclResult_t enqueue(ncclComm_t comm, cudaStream_t stream, Call call) {
   if (comm->aborted || call.peer >= comm->size) return ncclInvalidArgument;
@@ -160,9 +161,10 @@ ncclResult_t enqueue_reduction(ncclComm_t comm, cudaStream_t stream, Call call, 
   return enqueue_collective(comm, stream, std::move(call));
 }
 
+constexpr int kMaxDevices = 16;  // Per machine.
+
 // Returns an ID that's unique to this device across all emulated machines.
 int identify(int device) {
-  constexpr int kMaxDevices = 16;
   const char* machine = std::getenv("EMULATOR_MACHINE");
   return machine ? std::atoi(machine) * kMaxDevices + device : device;
 }
@@ -172,6 +174,10 @@ ncclResult_t create(ncclComm_t* comm, const std::string& name, int rank, int siz
   auto devices = (*comm)->all_gather_on_host("ncclCommInitRank", identify(device));
   bool has_duplicate = std::set(devices.begin(), devices.end()).size() < devices.size();
   if (has_duplicate) return ncclInvalidUsage;
+  for (int peer = 0; peer < size; peer++) {
+    bool is_on_node = devices[peer] / kMaxDevices == devices[rank] / kMaxDevices;
+    if (is_on_node) (*comm)->ranks_on_node.push_back(peer);
+  }
   ledger::open(**comm);
   return ncclSuccess;
 }
@@ -186,6 +192,7 @@ ncclResult_t ncclGroupStart() {
 ncclResult_t ncclGroupEnd() try {
   if (--group_depth > 0) return ncclSuccess;
   for (auto& [comm, stream, calls] : std::exchange(group, {})) comm->launch(stream, calls);
+  if (std::exchange(group_has_abort, false)) synchronize(device_clock());
   return ncclSuccess;
 } catch (Aborted) {
   return ncclInternalError;
@@ -234,17 +241,26 @@ ncclResult_t ncclCommFinalize(ncclComm_t comm) {
   return ncclSuccess;
 }
 
-ncclResult_t ncclCommDestroy(ncclComm_t comm) {
+// Since 2.31, NCCL waits here for the node's other ranks. There's no timeout, and it keeps waiting
+// for a rank that has exited or aborted its communicator.
+ncclResult_t ncclCommDestroy(ncclComm_t comm) try {
   comm->finalize();
+  comm->wait_for_node("ncclCommDestroy");
   ledger::close(*comm);
   return ncclSuccess;
+} catch (Aborted) {
+  return ncclInternalError;
 }
 
+// Aborting stops this communicator's kernels and then frees its memory. Like any cudaFree, that
+// waits for all other kernels on the device. In a group, all the aborts come before the wait.
 ncclResult_t ncclCommAbort(ncclComm_t comm) {
   if (!comm) return ncclSuccess;
+  ncclGroupStart();
   comm->aborted = true;
   ledger::close(*comm);
-  return ncclSuccess;
+  group_has_abort = true;
+  return ncclGroupEnd();
 }
 
 ncclResult_t ncclCommGetAsyncError(ncclComm_t, ncclResult_t* error) {
