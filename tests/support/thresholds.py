@@ -26,7 +26,6 @@ LOWERED: list[tuple[ModuleType, str, int]] = [
     (losses, "_MAX_RANKS_TO_GATHER_SUMS", 1),
     (transport, "_EAGER_BUDGET_BYTES", 256 << 10),  # Same eager limit on 4 ranks as on 1,024.
     (device, "MAX_BATCH_SIZE", 4),
-    (device, "_MESSAGES_PER_ROUND", 1),
     (store, "_POLLS_PER_SECOND", 40),  # 4 ranks poll as slowly as 400 normally would.
     (endpoint, "_MAX_CACHED_TRANSFERS", 128),
 ]

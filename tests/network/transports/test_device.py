@@ -25,8 +25,10 @@ def test_batches_of_all_ranks_complete_without_deadlock() -> None:
             if peer != rank and (peer + rank) % 4
             for _ in range(150)
         ]
-        batches[rank] = split_into_batches(messages, rank, size)
+        batches[rank] = split_into_batches(messages)
         assert max(map(len, batches[rank])) <= MAX_BATCH_SIZE
+        # NCCL deadlocks if one end of a pair connects in two steps, and the other in one.
+        assert {x[1:] for x in batches[rank][0]} == {x[1:] for x in messages}
     completed = [0] * size
 
     def posted(rank: int) -> Counter[tuple[int, bool]]:
