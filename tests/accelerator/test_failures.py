@@ -207,6 +207,22 @@ def test_failed_rank_delivers_its_last_payload_before_it_exits(
     check_default_group_works()
 
 
+@pytest.mark.parametrize(
+    "details",
+    [" \nNCCL Last Error: ", ", NCCL version 2.29.7\nncclSystemError: ...\nLast error:\n"],
+    ids=["torch 2.16", "torch 2.13"],
+)
+@accelerator.ranks(2)
+def test_error_includes_the_cause_that_nccl_reports(
+    details: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cause = "Error while creating shared memory segment /dev/shm/nccl-0: No space left on device"
+    error = RuntimeError(f"unhandled system error (run with NCCL_DEBUG=INFO){details}{cause}")
+    monkeypatch.setattr(dist, "batch_isend_irecv", mock.Mock(side_effect=error))
+    with pytest.raises(ExchangeError, match=f"unhandled system error .*: {cause}\nThis rank"):
+        Exchange(Ring, RawDDPAdapter()).shift(data())
+
+
 # The first use of each of these functions blocks the host until NCCL has connected to the peers.
 CONNECTING_CALLS: dict[str, Callable[..., Tensor]] = {
     "new_private_group": Exchange.shift,
