@@ -24,6 +24,8 @@ from collectives._utils.duck_typing import is_instance
 from collectives._utils.torch_internals import pytree
 from collectives.errors import ContextError
 
+from .launcher import watch_launched_ranks
+
 if TYPE_CHECKING:
     from .type_hints import Fabric, Strategy, Trainer
 
@@ -50,6 +52,7 @@ def read_context(
     needs_group = hasattr(framework.strategy, "process_group_backend") and not is_running(framework)
     if needs_group and not dist.is_initialized():  # The ranks haven't started yet, or are done.
         return find_context(choice, source=source, hint=hint, device=device)
+    watch_launched_ranks(framework.strategy)
     reported = Context(
         rank=framework.global_rank,
         size=framework.world_size,

@@ -146,7 +146,9 @@ class ExitScenario:
             torch.cuda.set_device(worker.device)
         dist.init_process_group(backend, rank=worker.index, world_size=SIZE)
         yield
-        dist.destroy_process_group()
+        # NCCL waits for the other ranks here, so they all have to get this far.
+        if backend == "gloo" or (self.way == "returns" and not self.is_very_late):
+            dist.destroy_process_group()
 
     def _communicate(self, worker: Worker, group: dist.ProcessGroup | None) -> None:
         total = torch.ones((), device=worker.device)

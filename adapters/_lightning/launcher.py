@@ -1,0 +1,42 @@
+"""Stops the stuck ranks of a failed job, if Lightning started them from this process.
+
+With ``python train.py``, each node's first rank starts the others, but doesn't stop them when it
+fails. A rank that's waiting in NCCL doesn't notice that its peers are gone, and would keep its GPU.
+"""
+
+from __future__ import annotations
+
+import logging
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from torch import distributed as dist
+
+from collectives._engine.registry import registry
+from collectives._utils.duck_typing import is_instance
+
+if TYPE_CHECKING:
+    from subprocess import Popen
+
+    from collectives._network.failed_exit import FailedExit
+
+_log = logging.getLogger("collectives")
+
+
+def watch_launched_ranks(strategy: Any) -> None:
+    """Make this process stop the ranks that ``strategy`` started, if they're stuck at exit."""
+    launcher = strategy.launcher
+    if is_instance(launcher, "_SubprocessScriptLauncher") and launcher.procs:
+        registry.on_failed_exit(partial(_stop_stuck_ranks, launcher.procs))
+
+
+def _stop_stuck_ranks(processes: list[Popen[bytes]], failed_exit: FailedExit) -> None:
+    failed_exit.wait()
+    ranks = list(enumerate(processes, start=dist.get_rank() + 1))
+    # A Lightning thread watches this list, and kills this process as soon as one of them fails.
+    # That could interrupt one of the user's exit handlers.
+    processes.clear()
+    for rank, process in ranks:
+        if process.poll() is None and failed_exit.is_stuck(rank):
+            _log.warning("Killing rank %d, which is still running after an exchange failed.", rank)
+            process.kill()

@@ -1,0 +1,150 @@
+"""A failed job on GPUs ends under Lightning's own launcher, and leaves no process behind.
+
+These tests start real scripts. ``tests/faults`` covers more endings, on forked ranks.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import subprocess
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from tests.support import accelerator, cuda_emulator, docs
+
+pytestmark = pytest.mark.accelerator
+
+# This only has to catch hangs. NCCL's own timeout is much longer.
+LIMIT_SECONDS = 200
+
+SLEEPING_RANK = """
+import sys, time
+import lightning as L
+import torch
+from adapters.fabric import FabricAdapter
+from collectives import Exchange, Ring
+from collectives.errors import ExchangeTimeout
+
+fabric = L.Fabric(accelerator="gpu", devices=2)
+fabric.launch()
+x = torch.ones(1, device=fabric.device)
+if {has_connected}:
+    Exchange(Ring, FabricAdapter(fabric)).shift(x).item()
+if fabric.global_rank == 1:
+    time.sleep(10_000)
+try:
+    Exchange(Ring, FabricAdapter(fabric), timeout=2).shift(x)
+except ExchangeTimeout as error:  # Like Hydra, don't let Python see an uncaught exception.
+    sys.exit(repr(error))
+"""
+
+SAVING_RANK = """
+import atexit, time
+from pathlib import Path
+import lightning as L
+import torch
+import torch.distributed as dist
+from adapters.fabric import FabricAdapter
+from collectives import Exchange, Ring
+
+def upload_logs():
+    time.sleep(6)  # Lightning checks for failed ranks every 5 s.
+    Path(f"uploaded by rank {dist.get_rank()}").touch()
+
+fabric = L.Fabric(accelerator="gpu", devices=3)
+fabric.launch()
+pair = dist.new_group([0, 1])
+if fabric.global_rank == 2:
+    time.sleep(10_000)
+if fabric.global_rank == 0:
+    atexit.register(upload_logs)
+try:
+    x = torch.ones(1 + fabric.global_rank, device=fabric.device)
+    Exchange(Ring, FabricAdapter(fabric, group=pair)).all_reduce(x)
+finally:
+    if fabric.global_rank == 0:
+        time.sleep(12)
+        Path("saved").touch()
+"""
+
+NO_EXIT_HANDLER = """
+import contextlib, sys
+import lightning as L
+import torch
+from lightning.fabric.strategies import DDPStrategy
+from adapters.fabric import FabricAdapter
+from collectives import Exchange, Ring
+from collectives.errors import ExchangeMismatch
+
+strategy = DDPStrategy(process_group_backend="cpu:gloo,cuda:nccl")
+fabric = L.Fabric(accelerator="gpu", devices=2, strategy=strategy)
+fabric.launch()
+with contextlib.suppress(ExchangeMismatch):
+    x = torch.ones(1 + fabric.global_rank, device=fabric.device)
+    Exchange(Ring, FabricAdapter(fabric)).all_reduce(x)
+sys.exit(fabric.global_rank == 0)
+"""
+
+
+def run_failing_job(code: str, folder: Path, num_gpus: int) -> str:
+    """Run a script, check that it fails and that all its ranks exit, and return its output."""
+    accelerator.require(num_gpus)
+    (folder / "train.py").write_text(code)
+    environment = {**os.environ, cuda_emulator.DIRECTORY_VARIABLE: str(folder)}
+    with subprocess.Popen(
+        [sys.executable, "train.py"],
+        cwd=folder,
+        env=environment,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        start_new_session=True,
+    ) as job:
+        try:
+            # Every rank inherits the pipe, so this only returns once the last one is gone.
+            output, _ = job.communicate(timeout=LIMIT_SECONDS)
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(job.pid, signal.SIGKILL)
+    assert job.returncode != 0, output
+    return output
+
+
+def test_readme_mismatch_on_four_gpus(tmp_path: Path) -> None:
+    """Rank 0 is late, so rank 2 finishes its backward exchange and waits in DDP's all-reduce."""
+    code = docs.script("README.md", "train_lightning.py")
+    mistake = "if self.global_rank == 0: time.sleep(3); self.ring.all_gather(x)"
+    code = code.replace("return (x *", f"{mistake}\n        return (x *")
+    code = code.replace('accelerator="cpu", devices=2', "devices=4")
+    assert "devices=4" in code
+    output = run_failing_job(f"import time\n{code}", tmp_path, num_gpus=4)
+    assert "ExchangeMismatch: only some ranks make this call" in output
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_connected", [False, True])
+def test_timeout_kills_the_stuck_rank(has_connected: bool, tmp_path: Path) -> None:
+    code = SLEEPING_RANK.format(has_connected=has_connected)
+    output = run_failing_job(code, tmp_path, num_gpus=2)
+    assert "ExchangeTimeout" in output
+    assert "Killing rank 1" in output
+
+
+@pytest.mark.slow
+def test_rank_0_can_save_and_run_its_exit_handlers(tmp_path: Path) -> None:
+    output = run_failing_job(SAVING_RANK, tmp_path, num_gpus=3)
+    assert "ExchangeMismatch" in output
+    assert re.findall(r"Killing rank (\d)", output) == ["2"]
+    assert (tmp_path / "saved").exists()
+    assert (tmp_path / "uploaded by rank 0").exists()
+
+
+@pytest.mark.slow
+def test_job_ends_if_nothing_destroys_the_group(tmp_path: Path) -> None:
+    """Lightning only registers its exit handler if the backend is exactly "nccl"."""
+    assert "Killing" not in run_failing_job(NO_EXIT_HANDLER, tmp_path, num_gpus=2)
