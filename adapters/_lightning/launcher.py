@@ -38,5 +38,7 @@ def _stop_stuck_ranks(processes: list[Popen[bytes]], failed_exit: FailedExit) ->
     processes.clear()
     for rank, process in ranks:
         if process.poll() is None and failed_exit.is_stuck(rank):
-            _log.warning("Killing rank %d, which is still running after an exchange failed.", rank)
+            _log.warning(
+                "Killing rank %d, which is stuck. See the error above for the cause.", rank
+            )
             process.kill()
