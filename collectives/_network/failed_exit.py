@@ -62,6 +62,19 @@ def record_error(error: BaseException) -> None:
         store.health.attempt(partial(store.increment, "fatal"))
 
 
+def synchronize_after_error() -> None:
+    """If this rank raised an error, wait for its GPU, and let the other ranks give up on it.
+
+    The error may have interrupted a backward pass after DDP started an all-reduce that the other
+    ranks will never join. Call this before code that would block on that all-reduce anyway.
+    """
+    if dist.group.WORLD in _raised_at:
+        store = _open_store()
+        store.health.attempt(partial(store.increment, "handling", amount=-1))
+        torch.cuda.synchronize()
+        store.health.attempt(partial(store.increment, "handling"))
+
+
 def has_job_failed() -> bool:
     """Return whether destroying the default group could wait forever for a stuck or lost rank."""
     if not uses_nccl():

@@ -72,6 +72,32 @@ finally:
         Path("saved").touch()
 """
 
+LAYER_AFTER_THE_EXCHANGE = """
+import lightning as L
+import torch
+from adapters.lightning import LightningAdapter
+from collectives import Exchange, Ring
+
+class Model(L.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.encoder = torch.nn.Linear(8, 512)
+        self.head = torch.nn.Linear(512, 1024)  # This fills one of DDP's buckets.
+        self.ring = Exchange(Ring, LightningAdapter(self))
+
+    def training_step(self, batch, index):
+        x = self.ring.shift(self.encoder(batch))
+        if self.global_rank == 0 and index == 2:
+            self.ring.all_gather(x)
+        return self.head(x).square().mean()
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), lr=0.1)
+
+loader = torch.utils.data.DataLoader(torch.randn(64, 8), batch_size=8)
+L.Trainer(devices=2, max_epochs=1).fit(Model(), loader)
+"""
+
 NO_EXIT_HANDLER = """
 import contextlib, sys
 import lightning as L
@@ -124,6 +150,14 @@ def test_readme_mismatch_on_four_gpus(tmp_path: Path) -> None:
     assert "devices=4" in code
     output = run_failing_job(f"import time\n{code}", tmp_path, num_gpus=4)
     assert "ExchangeMismatch: only some ranks make this call" in output
+
+
+@pytest.mark.slow
+def test_mismatch_after_ddp_has_started_an_all_reduce(tmp_path: Path) -> None:
+    """Rank 1 gets the error, but Lightning's teardown then waits for that all-reduce."""
+    output = run_failing_job(LAYER_AFTER_THE_EXCHANGE, tmp_path, num_gpus=2)
+    assert "ExchangeMismatch: only some ranks make this call" in output
+    assert "Killing rank 1" in output
 
 
 @pytest.mark.slow
