@@ -8,16 +8,14 @@ from __future__ import annotations
 
 import logging
 from functools import partial
+from subprocess import Popen
 from typing import TYPE_CHECKING, Any
 
 from torch import distributed as dist
 
 from collectives._engine.registry import registry
-from collectives._utils.duck_typing import is_instance
 
 if TYPE_CHECKING:
-    from subprocess import Popen
-
     from collectives._network.failed_exit import FailedExit
 
 _log = logging.getLogger("collectives")
@@ -25,9 +23,9 @@ _log = logging.getLogger("collectives")
 
 def watch_launched_ranks(strategy: Any) -> None:
     """Make this process stop the ranks that ``strategy`` started, if they're stuck at exit."""
-    launcher = strategy.launcher
-    if is_instance(launcher, "_SubprocessScriptLauncher") and launcher.procs:
-        registry.on_failed_exit(partial(_stop_stuck_ranks, launcher.procs))
+    processes = getattr(strategy.launcher, "procs", [])
+    if processes and isinstance(processes[0], Popen):  # ddp_spawn stops its own processes.
+        registry.on_failed_exit(partial(_stop_stuck_ranks, processes))
 
 
 def _stop_stuck_ranks(processes: list[Popen[bytes]], failed_exit: FailedExit) -> None:
