@@ -10,7 +10,7 @@ a rank that's still saving a checkpoint in an ``except`` clause. So we replace i
 
 ``fatal``           Whether any rank got one of the errors above. Unaffected ranks check this too,
                     because if only some ranks destroyed the group, they would wait forever.
-``handling``        The number of ranks that got an error and aren't exiting yet.
+``handling``        The number of ranks that got one of those errors and aren't exiting yet.
 ``exiting``         The number of ranks that are exiting.
 ``exiting/<rank>``  Whether this particular rank is exiting.
 """
@@ -18,6 +18,7 @@ a rank that's still saving a checkpoint in an ``except`` clause. So we replace i
 from __future__ import annotations
 
 import multiprocessing.util
+import re
 import time
 from functools import partial
 from weakref import WeakKeyDictionary
@@ -25,10 +26,11 @@ from weakref import WeakKeyDictionary
 import torch
 import torch.distributed as dist
 
+from .._protocol.description import describe
 from .._runtime.store import poll_intervals
 from .._utils.reporting import RankAndSize
 from .._utils.torch_internals import process_groups
-from ..errors import ExchangeError, ExchangeMismatch, ExchangeTimeout
+from ..errors import ExchangeError
 from .rendezvous import CheckedStore, group_store
 from .store_health import default_store_health
 
@@ -39,7 +41,7 @@ _MAX_WAIT = 1800.0
 # sys.exit(1). So we assume that a rank is failing unless it ran for this long after its error.
 _RECOVERED_AFTER = 60.0
 
-# When this rank last raised an error. The key is the default group, so a new one starts over.
+# When this rank last raised a fatal error. The key is the default group, which can change.
 _raised_at: WeakKeyDictionary[object, float] = WeakKeyDictionary()
 
 
@@ -50,16 +52,24 @@ def uses_nccl() -> bool:
 
 
 def record_error(error: BaseException) -> None:
-    """If ``error`` is an ``ExchangeError``, tell the other ranks that this rank is handling it."""
-    if not isinstance(error, ExchangeError) or not uses_nccl():
+    """If ``error`` ends the job, tell the other ranks that this rank is handling it."""
+    if not _is_fatal(error) or not uses_nccl():
         return
     store = _open_store()
     if dist.group.WORLD not in _raised_at:
         store.health.attempt(partial(store.increment, "handling"))
     _raised_at[dist.group.WORLD] = time.monotonic()
-    # After any other error, the job ends the way it would without this library.
-    if isinstance(error, ExchangeMismatch | ExchangeTimeout) or error.is_rank_lost:
-        store.health.attempt(partial(store.increment, "fatal"))
+    store.health.attempt(partial(store.increment, "fatal"))
+
+
+def _is_fatal(error: BaseException) -> bool:
+    """Return whether ``error`` may leave a rank stuck. Other errors don't change how a job ends."""
+    if not isinstance(error, ExchangeError):
+        return False
+    is_store_lost = isinstance(error.__cause__, dist.DistError)
+    # This also matches a PeerLost that quotes a mismatch or a timeout in another group.
+    is_mismatch_or_timeout = re.search("Exchange(Mismatch|Timeout)", describe(error)) is not None
+    return is_mismatch_or_timeout or error.is_rank_lost or is_store_lost
 
 
 def synchronize_after_error() -> None:
