@@ -29,7 +29,8 @@ def watch_launched_ranks(strategy: Any) -> None:
 
 
 def _stop_stuck_ranks(processes: list[Popen[bytes]], failed_exit: FailedExit) -> None:
-    failed_exit.wait()
+    if not failed_exit.wait():
+        return
     ranks = list(enumerate(processes, start=dist.get_rank() + 1))
     # A Lightning thread watches this list, and kills this process as soon as one of them fails.
     # That could interrupt one of the user's exit handlers.

@@ -4,24 +4,26 @@ Destroying an NCCL group waits for the node's other ranks, with no timeout, and 
 the group in an exit handler. After these errors, some ranks may never get there, e.g. because
 they're stuck in DDP's all-reduce. They would keep every other rank from exiting.
 
-Just skipping that wait isn't enough. The launcher kills all ranks once one of them has failed, even
-a rank that's still saving a checkpoint in an ``except`` clause. So we replace it with
-:meth:`FailedExit.wait`, which only gives up on stuck ranks. The ranks share these store keys:
+So if a rank exits with an error status, all ranks skip the destroy. They first wait for the ranks
+that aren't stuck, because the launcher kills every rank once one of them has failed, even a rank
+that's still saving a checkpoint in an ``except`` clause. If no rank exits with an error status, the
+job has recovered, and it destroys the group as usual. The ranks share these store keys:
 
-``fatal``           Whether any rank got one of the errors above. Unaffected ranks check this too,
-                    because if only some ranks destroyed the group, they would wait forever.
-``handling``        The number of ranks that got one of those errors and aren't exiting yet.
-``exiting``         The number of ranks that are exiting.
-``exiting/<rank>``  Whether this particular rank is exiting.
+``busy``            The number of ranks that are worth waiting for. They got one of the errors above
+                    or are running their exit handlers, and haven't reached the destroy yet.
+``failed``          The number of ranks that are exiting with an error status.
+``exiting/<rank>``  Whether this rank has reached the destroy.
 """
 
 from __future__ import annotations
 
 import multiprocessing.util
 import re
+import sys
 import time
 from functools import partial
-from weakref import WeakKeyDictionary
+from typing import Any, NoReturn
+from weakref import WeakSet
 
 import torch
 import torch.distributed as dist
@@ -35,14 +37,27 @@ from .rendezvous import CheckedStore, group_store
 from .store_health import default_store_health
 
 # All durations are in seconds.
-_GRACE = 2.0  # How long a failing rank waits for ranks that haven't noticed the failure.
+_GRACE = 2.0  # How long we wait for ranks that haven't noticed the failure.
 _MAX_WAIT = 1800.0
-# An exit handler can't see the exit status, and Hydra and ddp_spawn turn an uncaught exception into
-# sys.exit(1). So we assume that a rank is failing unless it ran for this long after its error.
-_RECOVERED_AFTER = 60.0
 
-# When this rank last raised a fatal error. The key is the default group, which can change.
-_raised_at: WeakKeyDictionary[object, float] = WeakKeyDictionary()
+# The default groups in which this rank counts as busy. A process can have several in a row.
+_busy_in: WeakSet[object] = WeakSet()
+
+
+class _RecordingExit:
+    """A replacement for ``sys.exit`` that keeps the status, which exit handlers can't see.
+
+    Hydra and ``ddp_spawn`` catch the error and call ``sys.exit(1)``. Without the status, that looks
+    the same as a job that caught the error and finished.
+    """
+
+    def __init__(self) -> None:
+        self.status: Any = None
+        self._exit = sys.exit
+
+    def __call__(self, status: Any = None, /) -> NoReturn:
+        self.status = status
+        self._exit(status)
 
 
 def uses_nccl() -> bool:
@@ -52,14 +67,21 @@ def uses_nccl() -> bool:
 
 
 def record_error(error: BaseException) -> None:
-    """If ``error`` ends the job, tell the other ranks that this rank is handling it."""
-    if not _is_fatal(error) or not uses_nccl():
-        return
+    """If ``error`` may leave a rank stuck, tell the other ranks that this rank is handling it."""
+    if _is_fatal(error) and uses_nccl():
+        _mark_busy()
+
+
+def _mark_busy() -> None:
+    if dist.group.WORLD not in _busy_in:
+        _busy_in.add(dist.group.WORLD)
+        sys.exit = _RecordingExit()
+        _add_busy_ranks(1)
+
+
+def _add_busy_ranks(amount: int) -> None:
     store = _open_store()
-    if dist.group.WORLD not in _raised_at:
-        store.health.attempt(partial(store.increment, "handling"))
-    _raised_at[dist.group.WORLD] = time.monotonic()
-    store.health.attempt(partial(store.increment, "fatal"))
+    store.health.attempt(partial(store.increment, "busy", amount=amount))
 
 
 def _is_fatal(error: BaseException) -> bool:
@@ -78,66 +100,61 @@ def synchronize_after_error() -> None:
     The error may have interrupted a backward pass after DDP started an all-reduce that the other
     ranks will never join. Call this before code that would block on that all-reduce anyway.
     """
-    if dist.group.WORLD in _raised_at:
-        store = _open_store()
-        store.health.attempt(partial(store.increment, "handling", amount=-1))
+    if dist.group.WORLD in _busy_in:
+        _add_busy_ranks(-1)
         torch.cuda.synchronize()
-        store.health.attempt(partial(store.increment, "handling"))
+        _add_busy_ranks(1)
 
 
-def has_job_failed() -> bool:
+def may_have_stuck_ranks() -> bool:
     """Return whether destroying the default group could wait forever for a stuck or lost rank."""
     if not uses_nccl():
         return False
-    store = _open_store()
-    num_fatal = store.health.attempt(partial(store.count, "fatal"))
-    if num_fatal is None:  # The store is gone, which is normal if rank 0 finished first.
-        return dist.group.WORLD in _raised_at
-    return num_fatal > 0
+    if dist.group.WORLD in _busy_in:
+        return True
+    store = _open_store()  # It may be gone, which is normal if rank 0 finished first.
+    return bool(store.health.attempt(lambda: store.count("busy") + store.count("failed")))
 
 
 class FailedExit:
-    """One rank's side of the end of a failed job."""
+    """One rank's side of the end of a job that may have failed. Create it in an exit handler."""
 
     def __init__(self) -> None:
         self._store = _open_store()
         self._rank = dist.get_rank()
-        self._raised_at = _raised_at.get(dist.group.WORLD)
-        self._has_waited = False
+        uncaught_exception = getattr(sys, "last_value", None)
+        exit_status = getattr(sys.exit, "status", None)
+        self._has_failed = uncaught_exception is not None or exit_status not in (None, 0)
+        _mark_busy()
         # A finalizer runs only once. If nothing calls wait(), it runs after the exit handlers.
         arrive = partial(self._store.health.attempt, self._arrive)
         self._finalizer = multiprocessing.util.Finalize(None, arrive, exitpriority=0)
 
-    def wait(self) -> None:
-        """Wait until every rank is either exiting or stuck. Only the first call has an effect."""
-        if not self._has_waited:
-            self._has_waited = True
+    def wait(self) -> bool:
+        """Wait until every rank is either exiting or stuck, and return whether the job failed."""
+        if self._finalizer.still_active():
             self._finalizer()
             self._store.health.attempt(self._poll)
+        return self._has_failed
 
     def is_stuck(self, rank: int) -> bool:
         """After :meth:`wait`, return whether a global rank is known not to be exiting."""
         return self._store.health.attempt(partial(self._store.count, f"exiting/{rank}")) == 0
 
     def _arrive(self) -> None:
+        self._store.increment("failed", amount=int(self._has_failed))
         self._store.increment(f"exiting/{self._rank}")
-        self._store.increment("exiting")
-        if self._raised_at is not None:
-            self._store.increment("handling", amount=-1)
+        self._store.increment("busy", amount=-1)
 
     def _poll(self) -> None:
-        size = dist.get_world_size()
-        intervals = poll_intervals(num_pollers=size)
+        intervals = poll_intervals(num_pollers=dist.get_world_size())
         start = quiet_since = time.monotonic()
-        # Only a failing rank gives up on the others. If the job recovered, they may just be slow.
-        is_failing = self._raised_at is not None and start - self._raised_at < _RECOVERED_AFTER
-        while self._store.count("exiting") < size:
-            now = time.monotonic()
-            if self._store.count("handling") or not is_failing:
-                quiet_since = now
-            if now > min(quiet_since + _GRACE, start + _MAX_WAIT):
-                return
+        while time.monotonic() < min(quiet_since + _GRACE, start + _MAX_WAIT):
             time.sleep(next(intervals))
+            if self._store.count("busy"):
+                quiet_since = time.monotonic()
+            # Read this every time, because the store goes away when rank 0 stops waiting.
+            self._has_failed |= self._store.count("failed") > 0
 
 
 def _open_store() -> CheckedStore:

@@ -116,9 +116,59 @@ with contextlib.suppress(ExchangeMismatch):
 sys.exit(fabric.global_rank == 0)
 """
 
+EXIT_HANDLER_ON_ALL_RANKS = """
+import atexit, time
+from pathlib import Path
+import lightning as L
+import torch
+import torch.distributed as dist
+from adapters.fabric import FabricAdapter
+from collectives import Exchange, Ring
 
-def run_failing_job(code: str, folder: Path, num_gpus: int) -> str:
-    """Run a script, check that it fails and that all its ranks exit, and return its output."""
+def clean_up():
+    if fabric.global_rank == 2:
+        time.sleep(4)
+    else:
+        dist.barrier(pair)
+    Path(f"cleaned up {fabric.global_rank}").touch()
+
+fabric = L.Fabric(accelerator="gpu", devices=3)
+fabric.launch()
+atexit.register(clean_up)
+pair = dist.new_group([0, 1])
+x = torch.ones(1 + fabric.global_rank, device=fabric.device)
+Exchange(Ring, FabricAdapter(fabric)).all_gather(x).sum().item()
+try:
+    if fabric.global_rank < 2:
+        Exchange(Ring, FabricAdapter(fabric, group=pair)).all_reduce(x)
+finally:
+    fabric.barrier()  # Rank 2 only exits once the others have their error.
+"""
+
+CAUGHT_TIMEOUT = """
+import contextlib, time
+from pathlib import Path
+import lightning as L
+import torch
+from adapters.fabric import FabricAdapter
+from collectives import Exchange, Ring
+from collectives.errors import ExchangeTimeout
+
+fabric = L.Fabric(accelerator="gpu", devices=2)
+fabric.launch()
+x = torch.ones(1, device=fabric.device)
+Exchange(Ring, FabricAdapter(fabric)).shift(x).item()
+if fabric.global_rank == 0:
+    with contextlib.suppress(ExchangeTimeout):
+        Exchange(Ring, FabricAdapter(fabric), timeout=1).shift(x)
+else:
+    time.sleep(10)
+    Path("saved").touch()
+"""
+
+
+def run_job(code: str, folder: Path, num_gpus: int, *, fails: bool = True) -> str:
+    """Run a script, check its status and that all its ranks exit, and return its output."""
     accelerator.require(num_gpus)
     (folder / "train.py").write_text(code)
     environment = {**os.environ, cuda_emulator.DIRECTORY_VARIABLE: str(folder)}
@@ -137,7 +187,7 @@ def run_failing_job(code: str, folder: Path, num_gpus: int) -> str:
         finally:
             with suppress(ProcessLookupError):
                 os.killpg(job.pid, signal.SIGKILL)
-    assert job.returncode != 0, output
+    assert (job.returncode != 0) == fails, output
     return output
 
 
@@ -148,14 +198,14 @@ def test_readme_mismatch_on_four_gpus(tmp_path: Path) -> None:
     code = code.replace("return (x *", f"{mistake}\n        return (x *")
     code = code.replace('accelerator="cpu", devices=2', "devices=4")
     assert "devices=4" in code
-    output = run_failing_job(f"import time\n{code}", tmp_path, num_gpus=4)
+    output = run_job(f"import time\n{code}", tmp_path, num_gpus=4)
     assert "ExchangeMismatch: only some ranks make this call" in output
 
 
 @pytest.mark.slow
 def test_mismatch_after_ddp_has_started_an_all_reduce(tmp_path: Path) -> None:
     """Rank 1 gets the error, but Lightning's teardown then waits for that all-reduce."""
-    output = run_failing_job(LAYER_AFTER_THE_EXCHANGE, tmp_path, num_gpus=2)
+    output = run_job(LAYER_AFTER_THE_EXCHANGE, tmp_path, num_gpus=2)
     assert "ExchangeMismatch: only some ranks make this call" in output
     assert "Killing rank 1" in output
 
@@ -164,14 +214,14 @@ def test_mismatch_after_ddp_has_started_an_all_reduce(tmp_path: Path) -> None:
 @pytest.mark.parametrize("has_connected", [False, True])
 def test_timeout_kills_the_stuck_rank(has_connected: bool, tmp_path: Path) -> None:
     code = SLEEPING_RANK.format(has_connected=has_connected)
-    output = run_failing_job(code, tmp_path, num_gpus=2)
+    output = run_job(code, tmp_path, num_gpus=2)
     assert "ExchangeTimeout" in output
     assert "Killing rank 1" in output
 
 
 @pytest.mark.slow
 def test_rank_0_can_save_and_run_its_exit_handlers(tmp_path: Path) -> None:
-    output = run_failing_job(SAVING_RANK, tmp_path, num_gpus=3)
+    output = run_job(SAVING_RANK, tmp_path, num_gpus=3)
     assert "ExchangeMismatch" in output
     assert re.findall(r"Killing rank (\d)", output) == ["2"]
     assert (tmp_path / "saved").exists()
@@ -181,4 +231,17 @@ def test_rank_0_can_save_and_run_its_exit_handlers(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_job_ends_if_nothing_destroys_the_group(tmp_path: Path) -> None:
     """Lightning only registers its exit handler if the backend is exactly "nccl"."""
-    assert "Killing" not in run_failing_job(NO_EXIT_HANDLER, tmp_path, num_gpus=2)
+    assert "Killing" not in run_job(NO_EXIT_HANDLER, tmp_path, num_gpus=2)
+
+
+@pytest.mark.slow
+def test_exit_handlers_can_communicate_and_take_their_time(tmp_path: Path) -> None:
+    output = run_job(EXIT_HANDLER_ON_ALL_RANKS, tmp_path, num_gpus=3)
+    assert "ExchangeMismatch" in output
+    assert len(list(tmp_path.glob("cleaned up *"))) == 3
+
+
+@pytest.mark.slow
+def test_slow_rank_is_not_killed_if_the_error_was_caught(tmp_path: Path) -> None:
+    run_job(CAUGHT_TIMEOUT, tmp_path, num_gpus=2, fails=False)
+    assert (tmp_path / "saved").exists()
