@@ -132,6 +132,8 @@ def test_both_sides_of_the_diff_equal_a_single_process(rank: int) -> None:
 # ---- the script that checks a port ---------------------------------------------------------------
 
 TRAINING_SCRIPT = """
+import os
+import sys
 import compare
 import torch
 import torch.distributed as dist
@@ -155,6 +157,9 @@ for batch in torch.randn(2, 3, 2, 8):
     ({loss}).backward()
     optimizer.step()
 dist.barrier()
+# Skip the interpreter's shutdown, which can abort in gloo's worker thread (pytorch#190489).
+sys.stdout.flush()
+os._exit(0)
 """
 
 
