@@ -21,7 +21,7 @@ from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring
 from collectives._network.transports import device, host
 from collectives.errors import ExchangeError, ExchangeMismatch, ExchangeTimeout, PeerLost
-from tests.support import accelerator
+from tests.support import accelerator, cuda_emulator
 
 
 def data(size: int = 2) -> Tensor:
@@ -221,6 +221,34 @@ def test_error_includes_the_cause_that_nccl_reports(
     monkeypatch.setattr(dist, "batch_isend_irecv", mock.Mock(side_effect=error))
     with pytest.raises(ExchangeError, match=f"unhandled system error .*: {cause}\nThis rank"):
         Exchange(Ring, RawDDPAdapter()).shift(data())
+
+
+@pytest.mark.parametrize("full_ranks", [[1], [0, 1, 2]], ids=["one rank", "all ranks"])
+@pytest.mark.emulator
+@pytest.mark.sample(1)
+@accelerator.ranks(3)
+def test_skipping_batches_cannot_hide_a_failed_exchange(rank: int, full_ranks: list[int]) -> None:
+    """A common handler skips the batch if the error's message says "out of memory"."""
+    ring = Exchange(Ring, RawDDPAdapter())
+    finished = []
+
+    def train() -> None:
+        for step in range(6):
+            x = torch.ones(4 << 20 if step == 1 else 1, device=ring.device)
+            if step == 1 and rank in full_ranks:
+                cuda_emulator.leave_free(0)
+            try:
+                ring.all_gather(x)
+            except RuntimeError as error:
+                if "out of memory" in str(error):
+                    continue
+                raise
+            finished.append(step)
+
+    with pytest.raises(PeerLost, match="an earlier exchange failed") as caught:
+        train()
+    assert finished == [0]
+    assert "out of memory" in str(caught.value.__cause__)
 
 
 # The first use of each of these functions blocks the host until NCCL has connected to the peers.
