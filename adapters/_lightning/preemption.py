@@ -41,6 +41,14 @@ class Preemption(Callback):
     batch. If any rank received a signal, every rank runs Lightning's handlers, including any custom
     handlers that Lightning calls. If validation was interrupted, the resumed run repeats it.
 
+    During validation, the ranks only check for signals if they're known to have the same number of
+    batches. A streaming dataset may run out early on one rank, which would then be blocked in one
+    of Lightning's collectives.
+
+    As in plain Lightning, a loader without ``state_dict`` starts from the beginning when you
+    resume, accumulated gradients are lost, and a run that's stopped by SIGTERM exits with code 0.
+    On a single rank, this callback has no effect.
+
     If an exchange detects that a rank was lost, the DDP strategy's collectives return immediately,
     so that rank 0 can still save a checkpoint while handling the exception. If one of your own
     callbacks saves on exceptions, list ``Preemption`` before it.

@@ -95,7 +95,9 @@ def even_steps(
             gets ``None`` and must still participate in the step's exchanges, e.g. with an empty
             batch. In this mode, a loader over an ``IterableDataset`` has no ``len()``. A Trainer
             skips the training step when the batch is ``None``, so use ``"min_size"`` for its
-            training loader. The names match the modes of Lightning's ``CombinedLoader``.
+            training loader. ``BasePredictionWriter`` fails on a ``None`` batch, so write your
+            predictions in ``on_predict_batch_end`` instead. The names match the modes of
+            Lightning's ``CombinedLoader``.
 
     Returns:
         An iterable over the batches, which also exposes ``loader``'s attributes.

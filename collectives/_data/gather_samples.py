@@ -112,6 +112,10 @@ def gather_samples(
     lowest rank is kept, and the duplicates are checked against that row. Samples that weren't
     evaluated on any rank don't appear in the result.
 
+    To collect outputs during training, create their list in ``__init__`` as well, because Lightning
+    skips ``on_train_epoch_start`` when it resumes mid-epoch. With millions of samples, store the
+    ids and outputs in tensors, since strings, lists and ``loader`` all add per-sample overhead.
+
     Args:
         outputs: This rank's outputs, one per batch. Use ``None`` for a step with no output. Each
             output can be a tensor or NumPy array of shape ``(batch, *)``, a list with one item per
@@ -150,7 +154,8 @@ def gather_samples(
             default, every rank gets the result. The other ranks still receive the ids, and get the
             same errors and warnings as ``dst``. With more than 3 ranks, some of them also relay
             rows from up to half of the ranks. Unless ``keep="first"``, ``dst`` also receives the
-            duplicate rows so that it can compare them.
+            duplicate rows so that it can compare them. On GPUs, NCCL's connections to ``dst`` take
+            up memory, which you can avoid by keeping the outputs on the CPU.
 
     Returns:
         An object with the same structure as a single output, or ``None`` if no rank has any

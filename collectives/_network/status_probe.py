@@ -25,7 +25,7 @@ import time
 from functools import partial
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
-from .._protocol.diagnosis import LONGER_TIMEOUT, hint_for_missing_rank
+from .._protocol.diagnosis import LONGER_TIMEOUT, UNLESS_SLOW, hint_for_missing_rank
 from .._protocol.records import encode, parse, shorten
 from .._protocol.transport import ConnectionLostError, TransportTimeoutError
 from .._runtime.settings import probe_delay_seconds, stall_seconds
@@ -395,14 +395,14 @@ class StatusProbe:
 
     def _log_wait(self, wait: Wait, straggler: Straggler, waited: float) -> None:
         _log.warning(
-            "%s.\nRank %d has waited %.0f s of %g s in %s. If a rank is just slow, you can ignore"
-            " this warning. Otherwise: %s",
-            straggler.text,
+            "torch-collectives: rank %d has waited %.0f s of %g s in %s.\n%s %s\n    %s.",
             self._rank,
             waited,
             wait.timeout,
             wait.label,
+            UNLESS_SLOW,
             _hint(wait, straggler),
+            straggler.text,
         )
 
     def find_cause(self, error: Exception, wait: Wait | None) -> Cause:
@@ -591,9 +591,7 @@ def _hint(wait: Wait, straggler: Straggler) -> str:
             f" {straggler.prober}'s node. {reporting.see_docs('errors.md#lost-rank')}"
         )
     if straggler.state == "held up":
-        return (
-            f"See the error on rank {straggler.rank}. Those rank numbers refer to the other group."
-        )
+        return f"See the error on rank {straggler.rank}. Each group numbers its ranks separately."
     if straggler.state == "signaled":
         return (
             "If the handler calls a collective, set a flag there instead, and check it in the"

@@ -33,6 +33,8 @@ class Traits:
         sends_chunks: Whether each peer gets a different chunk. A shape mismatch then shows the
             chunks instead of the inputs.
         takes_sizes: Whether the operation has a ``sizes=`` argument that all ranks must agree on.
+        is_backward_only: Whether only the backward pass communicates, so that a rank skips the
+            exchange if its input doesn't require grad.
         shape_hint: Replaces the usual advice if the shapes differ across ranks.
         dtype_hint: Follows the usual advice if the dtypes differ.
         options_hint: Precedes the usual advice if the options differ.
@@ -44,6 +46,7 @@ class Traits:
     concatenates: bool = False
     sends_chunks: bool = False
     takes_sizes: bool = False
+    is_backward_only: bool = False
     shape_hint: str = ""
     dtype_hint: str = ""
     options_hint: str = ""

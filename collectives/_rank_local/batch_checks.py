@@ -54,10 +54,7 @@ def compare_batches(
         are_equal = len(set(by_rank.values())) == 1
         if selection.samples == "same" and not are_equal:
             problem = f'ranks {list(by_rank)} got different first batches, but samples="same"'
-            hint = (
-                "They need the same sampler and the same random augmentations."
-                f" {see_docs('errors.md#different-samples')}"
-            )
+            hint = see_docs("errors.md#different-samples")
         elif selection.samples == "split" and are_equal and len(by_rank) == placement.num_shards:
             problem = f'ranks {list(by_rank)} got the same first batch, but samples="split"'
             hint = (

@@ -82,8 +82,8 @@ def warn_if_discarded(function: str) -> None:
     if site is not None and _discards_result(site, function):
         message = (
             f"{function}: the result is unused, and unlike in torch.distributed, it isn't written"
-            " into the input. Use the return value. To update x in place after all_reduce or"
-            " broadcast, call x.copy_(result). If you don't need the result, assign it to _."
+            " into the input. After all_reduce or broadcast, call x.copy_(result). For other"
+            " operations, use the return value. If you don't need the result, assign it to _."
         )
         _warn_at(site, message)
 
@@ -125,6 +125,7 @@ def _discards_result(site: CallSite, function: str) -> bool:
     Returns ``False`` if the source isn't available.
     """
     try:
+        linecache.checkcache(site.filename)  # The module may have been edited and reloaded.
         module = ast.parse("".join(linecache.getlines(site.filename)), site.filename)
     except Exception:  # noqa: BLE001 - A warning is never worth stopping the job.
         return False

@@ -48,13 +48,27 @@ def gradient_cache(encoder: Callable[..., T], /, *args: Any, chunk_size: int, **
     PyTorch, NumPy and Python generators, so gradients are exact even with dropout. The encoder must
     process each sample independently, and it must compute the same function when it's rerun in
     backward. If something changes before then, such as a loop variable or the name of a LoRA
-    adapter, pass it as an argument. As with any activation checkpoint, don't change the encoder's
-    weights or training mode between forward and backward.
+    adapter, pass it as an argument (with PEFT, call ``set_adapter`` inside the encoder). As with
+    any activation checkpoint, don't change the encoder's weights or training mode between forward
+    and backward.
 
     DDP reduces the gradients once per step, and the number of chunks may differ across ranks. With
     DDP, either call this function inside DDP's forward pass (e.g. in Lightning's
     ``training_step``), or pass the DDP or Fabric module itself as the encoder. An empty batch is
-    passed to the encoder as a single empty chunk.
+    passed to the encoder as a single empty chunk. If the encoder can't handle that, return
+    ``torch.zeros(0, dim)`` in that case and use ``find_unused_parameters=True``.
+
+    Some encoders need extra care:
+
+    - The chunks' gradients are accumulated in the parameters' dtype, so prefer mixed precision to
+      16-bit parameters.
+    - Random numbers from a custom generator object aren't reproduced.
+    - If you compile the encoder, pass ``dynamic=False``. Otherwise, PyTorch may switch graphs
+      between the two passes and raise a ``CheckpointError``.
+    - On a GPU, an ``nn.LSTM``, ``nn.GRU`` or ``nn.RNN`` with ``dropout=`` reseeds cuDNN for each
+      chunk, which costs a host sync in both passes. Don't wrap these layers in your own activation
+      checkpoint. With or without this function, PyTorch may then use different dropout masks in
+      backward, which silently gives you wrong gradients.
 
     Args:
         encoder: A module or function that returns a tensor or a pytree of tensors, each with one

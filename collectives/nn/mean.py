@@ -111,8 +111,8 @@ def _check_rows(exchange: Exchange, x: object) -> None:
     if not isinstance(x, Tensor) or x.dim() == 0:
         problem = f"x must be a tensor with a batch dimension, got {describe_argument(x)}"
         hint = (
-            "Pass one value per sample, such that their mean is your loss. Exclude any ignored"
-            f" labels with mask=. {see_docs('errors.md#mean-of-a-scalar')}"
+            "Pass one value per sample, such that their mean is your loss."
+            f" {see_docs('errors.md#mean-of-a-scalar')}"
         )
         raise rank_error(exchange, _NAME, problem, hint)
 

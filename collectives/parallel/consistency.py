@@ -89,8 +89,7 @@ def check_same_sample(
         exchange,
         operation,
         "the ranks that should be splitting one sample got different samples",
-        "They need the same sampler and the same random augmentations."
-        f" {see_docs('errors.md#different-samples')}",
+        see_docs("errors.md#different-samples"),
         kind=ExchangeMismatch,
     )
 

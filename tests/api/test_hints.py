@@ -12,7 +12,7 @@ import re
 import statistics
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, partial
 from typing import Any, cast
 
 import pytest
@@ -225,9 +225,46 @@ def loss_on_first_rank(ring: Exchange, x: Tensor) -> Tensor:
 
 HINTS["backward_on_one_rank"] = Hint(
     mistake=backward_on_first_rank,
-    words="If a rank's loss shouldn't count, multiply that loss by 0",
+    words="If a rank's loss is finite but shouldn't count, multiply it by 0",
     fixed=loss_on_first_rank,
     single_process=lambda batches: [torch.cat(batches).square().sum(), *torch.zeros(2).double()],
+)
+
+
+def keep_result_for_later(ring: Exchange, x: Tensor, *, joins_result: bool) -> Tensor:
+    """Train a discriminator on detached fakes, and return them for the generator's loss."""
+    fake = ring.join(ring.all_gather(2 * x)) if joins_result else ring.all_gather(ring.join(2 * x))
+    discriminator = torch.ones(FEATURES, dtype=x.dtype, requires_grad=True)
+    ring.join((fake.detach() @ discriminator).sum()).backward()
+    return fake
+
+
+HINTS["result_kept_for_a_later_backward_pass"] = Hint(
+    mistake=lambda ring, x: keep_result_for_later(ring, x, joins_result=False),
+    words="call join() on it right away, e.g. fake = exchange.join(exchange.all_gather(x))",
+    fixed=lambda ring, x: keep_result_for_later(ring, x, joins_result=True),
+    single_process=lambda batches: [2 * torch.cat(batches)] * 3,
+)
+
+
+def sum_gradient_with_a_frozen_rank(ring: Exchange, x: Tensor, *, requires_grad: bool) -> Tensor:
+    if ring.rank == 1:
+        x = x.detach().requires_grad_(requires_grad)
+    return functional.sum_gradient(x)
+
+
+def sum_gradients_except_on_rank_1(batches: list[Tensor]) -> list[Tensor]:
+    """Keep each rank's values, but send every rank's gradient to ranks 0 and 2."""
+    trainable = batches[0] + batches[2]
+    return [x.detach() + (trainable - trainable.detach()) for x in batches]
+
+
+HINTS["sum_gradient_of_an_input_that_one_rank_froze"] = Hint(
+    mistake=partial(sum_gradient_with_a_frozen_rank, requires_grad=False),
+    words="On every rank, the call's input must require grad",
+    fixed=partial(sum_gradient_with_a_frozen_rank, requires_grad=True),
+    single_process=sum_gradients_except_on_rank_1,
+    batch_sizes=EVEN,
 )
 
 
@@ -433,6 +470,11 @@ HINTS["mean_of_a_loss_with_class_weights"] = Hint(
 )
 
 
+def test_message_for_class_weights_leaves_the_mask_to_the_docs() -> None:
+    """On its own, ``mask=`` would divide by the number of samples instead of their weight."""
+    assert "mask" not in message_for("mean_of_a_loss_with_class_weights")
+
+
 def new_batch_norm() -> nn.Module:
     return nn.BatchNorm1d(FEATURES, dtype=torch.float64)
 
@@ -481,6 +523,20 @@ def single_process_clip_loss(batches: list[Tensor], labels: Tensor) -> list[Tens
 HINTS["contrastive_loss_of_gathered_texts"] = Hint(
     mistake=lambda ring, x: ClipLoss(ring, symmetric=False)(x, ring.all_gather(x.cos()), 2.0),
     words="Pass only this rank's pairs, since the loss gathers them for you",
+    fixed=mean_clip_loss,
+    single_process=lambda batches: single_process_clip_loss(batches, torch.arange(6)),
+)
+
+
+def validate_on_first_rank(ring: Exchange, x: Tensor) -> None:
+    validation_set = ring.all_gather(x).detach()
+    if ring.rank == 0:
+        mean_clip_loss(ring, validation_set)
+
+
+HINTS["contrastive_validation_on_one_rank"] = Hint(
+    mistake=validate_on_first_rank,
+    words="Make this call on all ranks, each with its own data",
     fixed=mean_clip_loss,
     single_process=lambda batches: single_process_clip_loss(batches, torch.arange(6)),
 )
@@ -664,23 +720,27 @@ HINTS["as_strided_reads_outside_a_view"] = Hint(
 # ---- calls ported from other libraries -----------------------------------------------------------
 
 
-def sum_without_using_the_result(ring: Exchange, x: Tensor) -> Tensor:
-    total = 2 * x
-    ring.all_reduce(total)
-    return total
+def sum_without_using_the_results(ring: Exchange, x: Tensor) -> Tensor:
+    totals = [2 * x, x.sin()]
+    for total in totals:
+        ring.all_reduce(total)
+    return torch.stack(totals)
 
 
 def sum_in_place(ring: Exchange, x: Tensor) -> Tensor:
-    total = 2 * x
-    total.copy_(ring.all_reduce(total))
-    return total
+    totals = [2 * x, x.sin()]
+    for total in totals:
+        total.copy_(ring.all_reduce(total))  # Assigning to `total` wouldn't update the list.
+    return torch.stack(totals)
 
 
 HINTS["all_reduce_is_not_in_place"] = Hint(
-    mistake=sum_without_using_the_result,
-    words="all_reduce or broadcast, call x.copy_(result)",
+    mistake=sum_without_using_the_results,
+    words="into the input. After all_reduce or broadcast, call x.copy_(result)",
     fixed=sum_in_place,
-    single_process=lambda batches: [2 * torch.stack(batches).sum(0)] * 3,
+    single_process=lambda batches: (
+        [torch.stack([torch.stack([2 * x, x.sin()]) for x in batches]).sum(0)] * 3
+    ),
     batch_sizes=EVEN,
 )
 

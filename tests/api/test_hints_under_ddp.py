@@ -65,7 +65,7 @@ def test_mean_of_the_ranks_losses_is_the_loss_you_want(rank: int) -> None:
 
 @pytest.mark.ranks(3, timeout=60)
 def test_loss_that_should_not_count_is_multiplied_by_zero(rank: int) -> None:
-    assert "multiply that loss by 0" in advice_for("See docs/errors.md#skipped-backward.")
+    assert "shouldn't count, multiply it by 0" in advice_for("See docs/errors.md#skipped-backward.")
 
     reference = Scorer()
     reference(SAMPLES, torch.clone)[:6].mean().backward()
@@ -76,6 +76,37 @@ def test_loss_that_should_not_count_is_multiplied_by_zero(rank: int) -> None:
         loss = ddp(SAMPLES.chunk(3)[rank], ring.all_gather).sum() * ring.size / 6
         ring.join(0 * loss if rank == 2 else loss).backward()
         assert_close(gradients(ddp), gradients(reference))
+
+
+# ---- multiple backward passes --------------------------------------------------------------------
+
+
+@pytest.mark.slow
+@pytest.mark.ranks(3, timeout=60)
+@pytest.mark.parametrize(
+    "fix", ["Add the losses", "rerun the forward pass between them", "to exchange.grad"]
+)
+def test_two_passes_through_one_gather(fix: str, rank: int) -> None:
+    assert fix in advice_for("See docs/errors.md#multiple-backward-passes.")
+
+    ring = Exchange(Ring, RawDDPAdapter())
+    ddp = DistributedDataParallel(Scorer())
+    x = SAMPLES.split([5, 1, 3])[rank]
+    if fix == "rerun the forward pass between them":
+        for function in (torch.sin, torch.square):
+            ring.join(function(ddp(x, ring.all_gather)).sum() * ring.size).backward()
+    else:
+        losses = ddp(x, ring.all_gather)
+        loss = (losses.sin().sum() + losses.square().sum()) * ring.size
+        if fix == "to exchange.grad":
+            loss = loss + ring.join(torch.zeros(()))
+            ring.grad(loss, list(ddp.parameters()), retain_graph=True)
+        ring.join(loss).backward()
+
+    reference = Scorer()
+    losses = reference(SAMPLES, torch.clone)
+    (losses.sin().sum() + losses.square().sum()).backward()
+    assert_close(gradients(ddp), gradients(reference))
 
 
 # ---- samplers ------------------------------------------------------------------------------------

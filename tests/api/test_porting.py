@@ -8,6 +8,7 @@ from __future__ import annotations
 import linecache
 import warnings
 from collections.abc import Callable
+from pathlib import Path
 from types import CodeType, SimpleNamespace
 from typing import Any
 
@@ -155,6 +156,18 @@ def single_process_names() -> dict[str, Any]:
 def test_no_warning_if_a_notebook_displays_the_result(capsys: pytest.CaptureFixture[str]) -> None:
     exec(load("ring.all_reduce(x)\n", mode="single"), single_process_names())
     assert capsys.readouterr().out == "tensor([1.])\n"
+
+
+def test_no_warning_after_a_fixed_module_is_reloaded(tmp_path: Path) -> None:
+    path = tmp_path / "step.py"
+
+    def run(source: str) -> None:
+        path.write_text(source)
+        exec(compile(source, path, "exec"), single_process_names())
+
+    with pytest.warns(UserWarning, match="the result is unused"):
+        run("ring.all_reduce(x)\npass")
+    run("x = ring.all_reduce(x)\npass")  # The tests turn warnings into errors.
 
 
 def test_no_warning_without_the_source() -> None:

@@ -45,7 +45,7 @@ def test_stall_warning_names_the_straggler(rank: int, monkeypatch: pytest.Monkey
     if rank == 1:
         (line,) = lines
         assert "exchange #2 shift(offset=1, axis='ring')" in line
-        assert line.startswith("rank 0 is not in an exchange on this group")
+        assert "\n    rank 0 is not in an exchange on this group" in line
         assert "Its last one was exchange #1" in line
         assert "test_deadlock_detector.py:" in line
         assert "even_steps" in advice_for(line)
@@ -160,7 +160,9 @@ def test_wait_for_the_first_exchange_is_logged(
     monkeypatch.setattr(connection, "WARN_AFTER", 0.1)
     text = missing_rank_warning(Exchange(Ring, RawDDPAdapter(), timeout=20), absent)
     if rank != absent:
-        assert re.match(r"this group's first exchange \(.*test_deadlock_detector.py:\d+\)", text)
+        call = r"this group's first exchange \(.*test_deadlock_detector.py:\d+\)"
+        assert re.match(f"torch-collectives: {call}", text)
+        assert text.endswith("See docs/errors.md#missing-call.")
         assert f"of 20 s for rank {absent}." in text
 
 

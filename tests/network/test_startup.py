@@ -76,7 +76,7 @@ def test_any_rank_warns_if_it_makes_the_first_exchange_alone(
     monkeypatch.setattr(connection, "WARN_AFTER", 0.05)
     with warnings_in(tmp_path / "log"):
         if rank != 2:
-            wait_for_text(tmp_path / "log", "Rank 2 has waited 0 s of 20 s for rank 0.")
+            wait_for_text(tmp_path / "log", "rank 2 has waited 0 s of 20 s for rank 0.")
         check_all_gather()
 
 

@@ -166,9 +166,9 @@ def test_accelerator() -> None:
 
 
 @pytest.mark.parametrize("size", [2, 3])
-def test_gan_freed_graph_error_suggests_both_fixes(size: int) -> None:
+def test_gan_freed_graph_error_says_where_to_join(size: int) -> None:
     def program(adapter: Adapter) -> None:
-        with pytest.raises(ExchangeError, check=advises(r"join\(generator.*retain_graph=True")):
+        with pytest.raises(ExchangeError, check=advises(r"fake = exchange\.join\(generator")):
             train_gan(example(0, 1).view(1, 1, -1), Exchange(Ring, adapter))
 
     simulate(size, program)
