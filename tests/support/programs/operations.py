@@ -665,7 +665,8 @@ class ScanStates(Operation):
 class RingAttention(Operation):
     """Ring attention, with the two inputs as the queries and keys.
 
-    A call needs one result per input, so the attention output is returned twice.
+    A call needs one result per input, so the attention output is returned twice. We remove any
+    NaNs first, because PyTorch's CPU kernel turns them into zeros if there are only a few keys.
     """
 
     apis = ("exchange",)
@@ -676,13 +677,14 @@ class RingAttention(Operation):
         return cls(grid._replace(periodic=(True,) * len(grid.shape)), (ROWS,) * len(grid.ranks))
 
     def call(self, api: Exchange, rank: int, tree: Any, **options: Any) -> Any:
-        query, key = (x[None, None] for x in tree)
+        query, key = (x.nan_to_num()[None, None] for x in tree)
         return [ring_attention(query, key, key.sin(), api, **self.where(api))[0, 0]] * 2
 
     def reference(self, xs: Sequence[Tensors], rank: int) -> Sequence[Tensors]:
         queries, keys = zip(*xs, strict=True)
-        key = torch.cat(self.grid.line(keys, rank))
-        return [[scaled_dot_product_attention(queries[rank], key, key.sin())] * 2]
+        query = queries[rank].nan_to_num()
+        key = torch.cat(self.grid.line(keys, rank)).nan_to_num()
+        return [[scaled_dot_product_attention(query, key, key.sin())] * 2]
 
     def takes_complex(self) -> bool:
         return False
