@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 import tempfile
@@ -16,6 +17,8 @@ import adapters.raw_ddp
 import collectives
 import collectives.adapters
 import collectives.parallel
+from collectives.errors import ExchangeMismatch
+from collectives.testing import simulate
 
 FRAMEWORKS = {"lightning", "lightning_fabric", "pytorch_lightning"}
 
@@ -48,6 +51,22 @@ def check_use() -> None:
     expect(not loaded, f"{sorted(loaded)} was imported")
 
 
+def check_error_pointer() -> None:
+    def mismatch(adapter: collectives.Adapter) -> None:
+        ring = collectives.Exchange(collectives.Ring, adapter)
+        ring.all_reduce(torch.ones(1 + ring.rank))
+
+    message = ""
+    try:
+        simulate(2, mismatch)
+    except ExchangeMismatch as error:
+        message = str(error)
+    page = Path(collectives.__file__).parent / "docs/errors.md"
+    expect(f"See {page}#" in message, f"the error doesn't point to {page}: {message}")
+    for link in re.findall(r"\]\(([\w/]+\.md)", page.read_text("utf-8")):
+        expect((page.parent / link).is_file(), f"the wheel has no docs/{link}")
+
+
 def check_second_import_path() -> None:
     is_same = collectives.adapters.RawDDPAdapter is adapters.raw_ddp.RawDDPAdapter
     expect(is_same, "the two import paths lead to different classes")
@@ -73,6 +92,7 @@ if __name__ == "__main__":
     check_origin()
     check_content(sys.argv[1])
     check_use()
+    check_error_pointer()
     check_second_import_path()
     check_doctor()
     sys.stdout.write(f"{Path(sys.argv[1]).name} works from {sys.prefix}\n")

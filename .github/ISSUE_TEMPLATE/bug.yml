@@ -11,7 +11,7 @@ body:
       label: What happened, and what did you expect?
       description: >-
         Include the error messages and warnings from all ranks. If you can, rerun with
-        `COLLECTIVES_FULL_TRACEBACK=on`, so that the tracebacks include this library's frames.
+        `COLLECTIVES_FULL_TRACEBACK=1`, so that the tracebacks include this library's frames.
     validations:
       required: true
   - type: textarea

@@ -47,14 +47,14 @@ from ..timing import format_duration, race
 # Implementation names, used as column headings.
 BASELINE = "baseline"
 REPEAT = "baseline again (A/A)"
-SAME_HOST = "ours, same host"
+SAME_NODE = "ours, same node"
 OVER_GLOO = "ours, gloo"
 OURS = "ours"
 UNVERIFIED = "ours, `verify=False`"
 BATCHED = "`batch_isend_irecv`"
 MPI = "mpi4py"
 
-TRANSPORTS = {SAME_HOST: "on", OVER_GLOO: "off"}  # The values of COLLECTIVES_SAME_HOST.
+TRANSPORTS = {SAME_NODE: "1", OVER_GLOO: "0"}  # The values of COLLECTIVES_SAME_NODE.
 
 ROUNDS = 9
 SIZES = {
@@ -70,7 +70,7 @@ STYLES = {
     BASELINE: ("#8a97a5", "s-"),
     OVER_GLOO: (ORANGE, "o-"),
     BATCHED: ("#8a97a5", "--"),
-    SAME_HOST: (BLUE, "o-"),
+    SAME_NODE: (BLUE, "o-"),
     MPI: ("#22384f", ":"),
 }
 
@@ -169,7 +169,7 @@ def make_exchanges(topology: Ring | Mesh) -> dict[str, Exchange]:
 
 def make_group(transport: str) -> dist.ProcessGroup:
     """Create a group of all ranks that uses the given transport from ``TRANSPORTS``."""
-    os.environ["COLLECTIVES_SAME_HOST"] = TRANSPORTS[transport]
+    os.environ["COLLECTIVES_SAME_NODE"] = TRANSPORTS[transport]
     group: dist.ProcessGroup = dist.new_group()
     functional.all_reduce(torch.zeros(1), group=group)  # The first call locks in the transport.
     return group

@@ -30,7 +30,7 @@ from .exchange import (
     OURS,
     OVER_GLOO,
     REPEAT,
-    SAME_HOST,
+    SAME_NODE,
     TRANSPORTS,
     format_results,
 )
@@ -40,7 +40,7 @@ WARM_UP_STEPS = 10
 TIMED_STEPS = 30
 BATCH_SIZE = 32
 WIDTHS = {"512 B": 4, "1 MiB": 8192}  # Batch size in bytes -> features per sample.
-PLACES = {SAME_HOST: "same host", OVER_GLOO: "gloo"}
+PLACES = {SAME_NODE: "same node", OVER_GLOO: "gloo"}
 POLICY_TEXT = (
     "The next table shows how much `SCHED_BATCH` helps when the ranks occupy every core. The first"
     " three columns use Linux's default scheduling policy, like a normal job. In the last two,"
@@ -134,7 +134,7 @@ def race_fits(fits: Mapping[str, Callable[[], HandWrittenModel]]) -> Times:
 
 def measure_trainer(transport: str) -> dict[str, Times]:
     """Time the step for every size on this rank."""
-    os.environ["COLLECTIVES_SAME_HOST"] = TRANSPORTS[transport]
+    os.environ["COLLECTIVES_SAME_NODE"] = TRANSPORTS[transport]
     results = {}
     for size, width in WIDTHS.items():
         fits = {name: partial(train, name, width) for name in MODELS}
@@ -156,7 +156,7 @@ def measure_policies() -> dict[str, Times]:
     fits = {name: partial(train_under, os.SCHED_OTHER, name) for name in (BASELINE, REPEAT, OURS)}
     for name in (BASELINE, OURS):
         fits[f"{name}, `SCHED_BATCH`"] = partial(train_under, os.SCHED_BATCH, name)
-    return {"512 B, same host": race_fits(fits)}
+    return {"512 B, same node": race_fits(fits)}
 
 
 def report() -> str:

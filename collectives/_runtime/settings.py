@@ -34,22 +34,22 @@ def probe_delay_seconds() -> float:
 
 
 def intra_node_enabled() -> bool:
-    """Return whether ranks on the same node may bypass gloo (``COLLECTIVES_SAME_HOST``)."""
-    return _read_on_off("COLLECTIVES_SAME_HOST", default="on")
+    """Return whether ranks on the same node may bypass gloo (``COLLECTIVES_SAME_NODE``)."""
+    return _read_switch("COLLECTIVES_SAME_NODE", default="1")
 
 
 def check_settings() -> None:
     """Raise an ArgumentError if any of the environment variables is invalid."""
     stall_seconds()
     intra_node_enabled()
-    _read_on_off(FULL_TRACEBACK, default="off")
+    _read_switch(FULL_TRACEBACK, default="0")
 
 
-def _read_on_off(name: str, *, default: str) -> bool:
+def _read_switch(name: str, *, default: str) -> bool:
     text = os.environ.get(name) or default
-    if text not in ("on", "off"):
-        raise _invalid_setting(name, '"on" or "off"')
-    return text == "on"
+    if text not in ("1", "0"):
+        raise _invalid_setting(name, "1 or 0")
+    return text == "1"
 
 
 def _invalid_setting(name: str, expected: str) -> ArgumentError:

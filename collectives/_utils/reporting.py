@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from pathlib import Path
 from typing import NamedTuple, Protocol
 
 from torch import Tensor
@@ -10,6 +11,10 @@ from torch import Tensor
 from ..errors import ArgumentError, CollectivesError
 
 MAX_WARNING_RANKS = 4  # At most this many ranks log a problem that affects the entire job.
+
+# The wheel has the pages inside the package, while a clone has them next to it.
+_PACKAGE = Path(__file__).parents[1]
+_DOCS_PARENT = (_PACKAGE if (_PACKAGE / "docs").is_dir() else _PACKAGE.parent).as_posix()
 
 
 class Ranked(Protocol):
@@ -83,7 +88,7 @@ def rank_error(
 
 def see_docs(target: str) -> str:
     """Return the last sentence of a message that points to a page, e.g. ``errors.md#gradcheck``."""
-    return f"See docs/{target}."
+    return f"See {_DOCS_PARENT}/docs/{target}."
 
 
 def abbreviate(names: Sequence[str]) -> str:

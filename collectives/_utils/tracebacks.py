@@ -57,7 +57,7 @@ def hide_internal_frames(error: BaseException | None) -> None:
 
     Follow this with a bare ``raise``, because ``raise error`` would add the caller's frame again.
     """
-    if not isinstance(error, ExchangeError) or os.environ.get(FULL_TRACEBACK) == "on":
+    if not isinstance(error, ExchangeError) or os.environ.get(FULL_TRACEBACK) == "1":
         return
     entries = []
     entry = error.__traceback__

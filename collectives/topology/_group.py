@@ -78,7 +78,7 @@ def group_along(
     for index in indices:
         lines: list[int] = []
         for member in ranks:
-            lines.extend(mesh.along(index, member))
+            lines.extend(mesh.along(member, index))
         ranks = lines
     position = ranks.index(rank)
     return Group(topology, axes=tuple(indices), ranks=tuple(ranks), position=position)

@@ -51,7 +51,7 @@ class Topology(ABC):
         Its shape is ``(size, size)``.
         """
         graph = self.to_graph()
-        weights, self_weights = graph.all_weights()
+        weights, self_weights = graph._all_weights()
         matrix = np.diag(self_weights)
         for (source, destination), weight in zip(graph.edges, weights, strict=True):
             matrix[destination, source] += weight
@@ -103,7 +103,7 @@ class Topology(ABC):
         import networkx
 
         graph = self.to_graph()
-        weights, self_weights = graph.all_weights()
+        weights, self_weights = graph._all_weights()
         network = networkx.MultiDiGraph()
         for rank, self_weight in enumerate(self_weights):
             network.add_node(rank, self_weight=self_weight)
@@ -366,7 +366,7 @@ class Graph(Topology):
         """Return the graph itself."""
         return self
 
-    def all_weights(self) -> tuple[Weights, Weights]:
+    def _all_weights(self) -> tuple[Weights, Weights]:
         """Return the edge weights and the self-weights.
 
         In an unweighted graph, a rank gives a weight of ``1 / (in_degree + 1)`` to itself and to
@@ -383,13 +383,6 @@ class Graph(Topology):
 
     def _in_degrees(self) -> Counter[int]:
         return Counter(destination for _, destination in self.edges)
-
-    def weighted(self) -> Graph:
-        """Return an equivalent graph with the explicit weights from :meth:`all_weights`."""
-        if self.weights is not None:
-            return self
-        weights, self_weights = self.all_weights()
-        return make_graph(self.size, self.edges, weights, self_weights)
 
     def metropolis(self) -> Graph:
         """Return the graph with Metropolis weights, ``1 / (1 + max(degree[i], degree[j]))``.
@@ -464,7 +457,8 @@ def _circulant(size: int, hops: Iterable[int], name: str) -> Graph:
     edges = []
     for hop in hops:
         edges += shifted_edges(size, hop)
-    graph = make_graph(size, edges).weighted()
+    weights, self_weights = make_graph(size, edges)._all_weights()
+    graph = make_graph(size, edges, weights, self_weights)
     object.__setattr__(graph, "_short_repr", name)
     return graph
 

@@ -131,7 +131,6 @@ def test_unused_result_warns_once_at_its_line(source: str) -> None:
         "zeros = torch.zeros\nring.all_reduce(zeros(1).view(1))",
         "work = ring.all_reduce(0, async_op=True)\nwork.wait()",
         "ring.all_reduce(0, async_op=True).wait()",
-        "out = torch.empty(3)\nring.all_reduce(x, async_op=True).then(out.copy_).wait()",
         "work = line.exchange(to_left=None, to_right=x, async_op=True)\n"
         "if ring.rank:\n    y = work.wait()\nelse:\n    work.wait()",
         "ring.all_reduce(torch.zeros(1), async_op=True).wait()",

@@ -134,7 +134,7 @@ def test_end_of_an_adapter_block(monkeypatch: pytest.MonkeyPatch) -> None:
         raise PeerLost
 
     def block() -> None:
-        with RawDDPAdapter(rank=0, size=1):
+        with RawDDPAdapter(rank=0, world_size=1):
             pass
 
     monkeypatch.setattr(ExitBarrier, "wait", lose_peer)

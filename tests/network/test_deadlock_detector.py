@@ -162,7 +162,7 @@ def test_wait_for_the_first_exchange_is_logged(
     if rank != absent:
         call = r"this group's first exchange \(.*test_deadlock_detector.py:\d+\)"
         assert re.match(f"torch-collectives: {call}", text)
-        assert text.endswith("See docs/errors.md#missing-call.")
+        assert text.endswith("/docs/errors.md#missing-call.")
         assert f"of 20 s for rank {absent}." in text
 
 

@@ -132,7 +132,7 @@ def test_a_few_of_the_ranks_that_stop_waiting_at_the_end_say_so(
 @pytest.mark.ranks(5)
 def test_gloo_may_identify_connections_by_rank(value: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("GLOO_ENABLE_RANK_AS_SEQUENCE_NUMBER", value)
-    monkeypatch.setenv("COLLECTIVES_SAME_HOST", "off")
+    monkeypatch.setenv("COLLECTIVES_SAME_NODE", "0")
     check_all_gather()
 
 

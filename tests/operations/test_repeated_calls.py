@@ -640,7 +640,7 @@ def test_results_and_gradients_own_their_memory(name: str, size: int) -> None:
     simulate(size, check_memory, name)
 
 
-@pytest.mark.sample("inline-ranks=2-same_host")
+@pytest.mark.sample("inline-ranks=2-same_node")
 @pytest.mark.usefixtures("payloads")
 @pytest.mark.parametrize("transport", TRANSPORTS)
 @pytest.mark.ranks(2, 3, timeout=120)
@@ -713,7 +713,7 @@ def check_in_flight(ring: Exchange, owner: Any, name: str, payload: str, slow_ra
     assert all(map(torch.equal, found, expected)), f"{name}, {payload}"
 
 
-@pytest.mark.sample("ranks=2-same_host", "ranks=2-gloo")
+@pytest.mark.sample("ranks=2-same_node", "ranks=2-gloo")
 @pytest.mark.parametrize("transport", TRANSPORTS)
 @pytest.mark.ranks(2, 3, timeout=120)
 def test_equal_calls_in_flight_to_a_slower_rank(

@@ -15,4 +15,4 @@ def star(size: int) -> Graph:
 def hypercube(size: int) -> Graph:
     """Return a graph connecting ranks that differ by one bit. ``size`` must be a power of two."""
     network = networkx.hypercube_graph(size.bit_length() - 1)
-    return Graph.from_networkx(networkx.convert_node_labels_to_integers(network)).weighted()
+    return Graph.from_networkx(networkx.convert_node_labels_to_integers(network)).metropolis()

@@ -156,7 +156,7 @@ class View(NamedTuple):
 
     def along(self, name: str) -> list[Any]:
         """Return the argument from each rank along the axis."""
-        ranks = self.topology.along(self.topology.axes[-1], self.rank)
+        ranks = self.topology.along(self.rank, self.topology.axes[-1])
         return [self.everyone[rank].get(name) for rank in ranks]
 
     @property
@@ -165,7 +165,7 @@ class View(NamedTuple):
 
     def sent_by(self, offset: int, name: str, *, like: str = "", axis: int = -1) -> Any:
         """Return a neighbor's argument, or this rank's fill if there is no such neighbor."""
-        _, peer = self.topology.neighbors(self.rank, axis % len(self.topology.shape), offset)
+        _, peer = self.topology._neighbors(self.rank, axis % len(self.topology.shape), offset)
         if peer is not None:
             return self.everyone[peer][name]
         fill = partial(torch.full_like, fill_value=self.mine("fill") or 0)

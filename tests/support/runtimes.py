@@ -52,7 +52,7 @@ def under_raw(recipe: Recipe, strategy: str = "", devices: int = 1, **loop: Any)
 
 
 def worker(rank: int, recipe: Recipe, size: int, file: Path) -> None:
-    with RawDDPAdapter(rank=rank, size=size, timeout=60) as adapter:
+    with RawDDPAdapter(rank=rank, world_size=size, timeout=60) as adapter:
         weights = torch_loop(adapter, recipe)
         if rank == 0:
             torch.save(weights, file)

@@ -1,4 +1,4 @@
-"""Tests for the same-host path. Most ranks here are threads, which behave the same."""
+"""Tests for the same-node path. Most ranks here are threads, which behave the same."""
 
 from __future__ import annotations
 
@@ -260,5 +260,5 @@ def test_foreign_process_cannot_pose_as_a_rank(size: int, monkeypatch: pytest.Mo
 def test_environment_variable_disables_intra_node_transport(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setenv("COLLECTIVES_SAME_HOST", "off")
+    monkeypatch.setenv("COLLECTIVES_SAME_NODE", "0")
     assert node_identity() == ""

@@ -38,7 +38,7 @@ pytestmark = [needs_linux("pairwise connections"), pytest.mark.connection_paths(
 
 @pytest.fixture(autouse=True)
 def over_gloo(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("COLLECTIVES_SAME_HOST", "off")
+    monkeypatch.setenv("COLLECTIVES_SAME_NODE", "0")
 
 
 def started_ring(group: dist.ProcessGroup | None = None) -> Exchange:

@@ -1,4 +1,4 @@
-"""The same-host path reads the memory of authenticated ranks only, and checks every frame."""
+"""The same-node path reads the memory of authenticated ranks only, and checks every frame."""
 
 from __future__ import annotations
 

@@ -426,7 +426,7 @@ def test_python_numbers_are_reduced_exactly(size: int) -> None:
         tree = {"x": torch.tensor(5 - rank), "counts": [rank, (-rank,)]}
         smallest = {"x": torch.tensor(6 - size), "counts": [0, (1 - size,)]}
         assert_same(exchange.all_reduce(tree, "min"), smallest)
-        assert exchange.all_gather(f"rank {rank}") == [f"rank {r}" for r in range(size)]  # type: ignore[comparison-overlap]
+        assert exchange.all_gather(f"rank {rank}") == [f"rank {r}" for r in range(size)]
 
     simulate(size, program)
 
