@@ -12,7 +12,7 @@ from ..errors import ArgumentError, CollectivesError
 
 MAX_WARNING_RANKS = 4  # At most this many ranks log a problem that affects the entire job.
 
-# The wheel has the pages inside the package, while a clone has them next to it.
+# The wheel ships the documentation inside the package. In a clone, it's next to the package.
 _PACKAGE = Path(__file__).parents[1]
 _DOCS_PARENT = (_PACKAGE if (_PACKAGE / "docs").is_dir() else _PACKAGE.parent).as_posix()
 

@@ -33,7 +33,7 @@ PAGES = ["README.md", *sorted(p.relative_to(ROOT).as_posix() for p in ROOT.glob(
 THIRD_PARTY_PAGES = ["docs/parallel/diffusion.md"]
 FILE_NAME = re.compile(r"# (\w+\.py)\n")
 _BLOCK = re.compile(r"^```(python|console|text)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
-_POINTER = re.compile(r"(docs/[\w/]+\.md)#([\w-]+)")
+_POINTER = re.compile(r"(docs/(?:(?!docs/)[\w/])+\.md)#([\w-]+)")
 _EXPECTED_OUTPUT = re.compile(r"print\(.*  # (.*)")
 
 
