@@ -69,17 +69,20 @@ class Tower(nn.Sequential):
         return self[1](self[0](images).view(len(images), -1).tanh())  # This rejects an empty batch.
 
 
+def wrap(tower: Tower, wrapper: str) -> nn.Module:
+    if wrapper == "DDP":
+        return DistributedDataParallel(tower)
+    for module in (*tower, tower):
+        fully_shard(module, mesh=init_device_mesh("cpu", (3,)))
+    return tower
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("wrapper", ["DDP", "FSDP2"])
 def test_rank_without_images(wrapper: str, rank: int) -> None:
     ring = Exchange(Ring, RawDDPAdapter())
     single, tower = Tower(), Tower()
-    model: nn.Module = tower
-    if wrapper == "DDP":
-        model = DistributedDataParallel(tower)
-    else:
-        for module in (*tower, tower):
-            fully_shard(module, mesh=init_device_mesh("cpu", (3,)))
+    model = wrap(tower, wrapper)
     for sizes in ([3, 0, 2], [0, 0, 5], [1, 3, 1]):
         images, targets = torch.randn(5, 3, 2, 2).double(), torch.randn(5, 2).double()
         local = [x.split(sizes)[rank] for x in (images, targets)]
@@ -88,6 +91,31 @@ def test_rank_without_images(wrapper: str, rank: int) -> None:
         grads = [p.grad for p in tower.parameters()]
         full = [grad.full_tensor() if isinstance(grad, DTensor) else grad for grad in grads]
         exact(full, [p.grad for p in single.parameters()])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("wrapper", ["DDP", "FSDP2"])
+def test_step_without_any_images(wrapper: str, rank: int) -> None:
+    ring = Exchange(Ring, RawDDPAdapter())
+    single, tower = Tower(), Tower()
+    model = wrap(tower, wrapper)
+    single_optimizer, optimizer = make_adam(single), make_adam(tower)
+    for sizes in ([3, 0, 2], [0, 0, 0], [0, 1, 0]):
+        images = torch.randn(sum(sizes), 3, 2, 2).double()
+        targets = torch.randn(sum(sizes), 2).double()
+        local = [x.split(sizes)[rank] for x in (images, targets)]
+        optimizer.zero_grad()
+        ring.join(example("image_loss")(model, *local, ring)).backward()
+        names = {"ring": ring, "tower": tower, "num_images": sizes[rank]}
+        exec(inline_example("num_images"), names)
+        optimizer.step()
+
+        if len(images):
+            single_optimizer.zero_grad()
+            (single(images) - targets).square().mean().backward()
+            single_optimizer.step()
+    full = [p.full_tensor() if isinstance(p, DTensor) else p for p in tower.parameters()]
+    exact(full, list(single.parameters()))
 
 
 # ---- skipping a batch ----------------------------------------------------------------------------
