@@ -45,19 +45,36 @@ _busy_in: WeakSet[object] = WeakSet()
 
 
 class _RecordingExit:
-    """A replacement for ``sys.exit`` that keeps the status, which exit handlers can't see.
+    """A replacement for ``sys.exit`` that keeps the status and the error for exit handlers.
 
-    Hydra and ``ddp_spawn`` catch the error and call ``sys.exit(1)``. Without the status, that looks
+    Hydra and ``ddp_spawn`` catch the error and call ``sys.exit(1)``. To an exit handler, that looks
     the same as a job that caught the error and finished.
     """
 
     def __init__(self) -> None:
         self.status: Any = None
+        self.failure = ""  # Only text, because the error's traceback would keep the groups alive.
         self._exit = sys.exit
 
     def __call__(self, status: Any = None, /) -> NoReturn:
         self.status = status
+        error = sys.exc_info()[1]
+        if not status:
+            self.failure = ""
+        elif error is not None:  # A spawned worker calls sys.exit again, after the except clause.
+            self.failure = f"raised {describe(error)}"
         self._exit(status)
+
+
+def watch_sys_exit() -> None:
+    """Start recording the calls to ``sys.exit``."""
+    if not isinstance(sys.exit, _RecordingExit):
+        sys.exit = _RecordingExit()
+
+
+def failure_behind_sys_exit() -> str:
+    """Describe the error that this process caught and exited on, or return "" if there's none."""
+    return getattr(sys.exit, "failure", "")
 
 
 def uses_nccl() -> bool:
@@ -75,7 +92,7 @@ def record_error(error: BaseException) -> None:
 def _mark_busy() -> None:
     if dist.group.WORLD not in _busy_in:
         _busy_in.add(dist.group.WORLD)
-        sys.exit = _RecordingExit()
+        watch_sys_exit()
         _add_busy_ranks(1)
 
 

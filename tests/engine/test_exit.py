@@ -1,4 +1,4 @@
-"""No thread of the library keeps a process from exiting normally."""
+"""No thread of the library keeps a process from exiting normally, and no error gets lost."""
 
 from __future__ import annotations
 
@@ -46,6 +46,46 @@ def test_call_that_returns_during_the_shutdown_does_not_abort_the_process() -> N
     command = [sys.executable, "-c", ABANDONS_CALLS]
     result = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
     assert result.returncode == 3, result.stderr
+
+
+# The parent only prints the error of the first rank that exits, so rank 1 exits last.
+SPAWNED_RANK_RAISES = """
+import atexit, pathlib, sys, time
+import torch
+import torch.distributed as dist
+from collectives import functional
+
+def train(rank):
+    store = pathlib.Path("store").resolve().as_uri()
+    dist.init_process_group("gloo", init_method=store, rank=rank, world_size=2)
+    if rank == 1:
+        atexit.register(time.sleep, 100)
+    functional.all_reduce(torch.ones(1))
+    if rank == 1:
+        try:
+            raise ValueError("bad batch")
+        except ValueError:
+            {handler}
+    functional.all_reduce(torch.ones(1))
+
+if __name__ == "__main__":
+    torch.multiprocessing.spawn(train, nprocs=2)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("handler", "cause"),
+    [("raise", "raised ValueError: bad batch"), ("sys.exit(0)", "exited")],
+    ids=["error", "normal exit"],
+)
+def test_peers_quote_the_error_of_a_spawned_rank(handler: str, cause: str, tmp_path: Path) -> None:
+    (tmp_path / "train.py").write_text(SPAWNED_RANK_RAISES.format(handler=handler))
+    command = [sys.executable, "train.py"]
+    result = subprocess.run(
+        command, cwd=tmp_path, capture_output=True, text=True, timeout=120, check=False
+    )
+    assert f"PeerLost: rank 1 {cause}" in result.stderr
 
 
 @pytest.mark.parametrize("kind", [pytest.param("hash", marks=needs_hash_store), "file", "tcp"])
