@@ -23,6 +23,7 @@ class Process:
     """A Python script running in the background, with its output redirected to a file."""
 
     def __init__(self, path: Path, **variables: str) -> None:
+        self.cleanup = ExitStack()  # This is closed when the test ends.
         self._log = path.with_suffix(f".{variables.get('RANK', '0')}.log")
         environment = {**os.environ, "PYTHONPATH": str(ROOT), "OMP_NUM_THREADS": "1", **variables}
         if sys.platform == "darwin":  # A Mac's hostname often doesn't resolve.
@@ -60,6 +61,7 @@ def start(tmp_path: Path) -> Iterator[Start]:
             if not path.exists():  # Don't overwrite the script, as another rank may be reading it.
                 path.write_text(code, encoding="utf-8")
             process = Process(path, **variables)
+            stack.enter_context(process.cleanup)
             stack.callback(process.kill)
             return process
 
@@ -67,7 +69,15 @@ def start(tmp_path: Path) -> Iterator[Start]:
 
 
 def start_two_ranks(start: Start, code: str) -> list[Process]:
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        port = listener.getsockname()[1]
+    # Keep the port bound, so that no other test gets it while rank 0 is starting. On Linux, rank 0
+    # can still listen on it, because both sockets set SO_REUSEADDR.
+    reservation = socket.socket()
+    reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    reservation.bind(("127.0.0.1", 0))
+    port = reservation.getsockname()[1]
+    if sys.platform != "linux":
+        reservation.close()
     job = {"WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port)}
-    return [start(code, RANK=rank, LOCAL_RANK=rank, **job) for rank in "01"]
+    processes = [start(code, RANK=rank, LOCAL_RANK=rank, **job) for rank in "01"]
+    processes[0].cleanup.enter_context(reservation)
+    return processes
