@@ -54,7 +54,8 @@ def check_use() -> None:
 def check_error_pointer() -> None:
     def mismatch(adapter: collectives.Adapter) -> None:
         ring = collectives.Exchange(collectives.Ring, adapter)
-        ring.all_reduce(torch.ones(1 + ring.rank))
+        operation = ring.all_gather if ring.rank == 0 else ring.all_reduce
+        operation(torch.ones(1))
 
     message = ""
     try:
