@@ -26,9 +26,19 @@ from torch.utils.data import DataLoader
 from adapters.fabric import FabricAdapter
 from adapters.lightning import LightningAdapter
 from adapters.raw_ddp import RawDDPAdapter
-from collectives import Exchange, Graph, Mesh, Ring, Schedule, distributed_sampler
+from collectives import (
+    Adapter,
+    Exchange,
+    Graph,
+    Mesh,
+    Ring,
+    Schedule,
+    distributed_sampler,
+    rank_local,
+)
 from collectives.errors import ArgumentError, ContextError
 from collectives.nn import ClipLoss, SigLipLoss, ring_attention
+from collectives.testing import simulate
 from tests.support.docs import ROOT
 from tests.support.fake_world import fake_world
 from tests.support.lightning_runners import make_runtime
@@ -500,20 +510,38 @@ def no_garbage_collection() -> Iterator[None]:
     gc.enable()
 
 
-@pytest.mark.usefixtures("no_garbage_collection")
-@pytest.mark.parametrize("make", [Model, lambda: copy.deepcopy(Model())])
-@pytest.mark.parametrize("runs", [False, True])
-def test_module_is_freed_immediately(make: Callable[[], Model], runs: bool) -> None:
-    model = make()
+def use_model(model: Model, *, runs: bool) -> list[weakref.ref[Any]]:
+    """Return weak references to the model and a weight.
+
+    This is a separate function because ``del`` isn't enough. Before Python 3.13, inspecting a
+    frame copies its locals, and the copy lasts until the function returns.
+    """
     if runs:
         model(X)
         ClipLoss(model.exchange)(model(X), X, 1.0)
         ring_attention(model(X)[None, None], X[None, None], X[None, None], model.exchange)
-    references: list[weakref.ref[Any]] = [
-        weakref.ref(model),
-        weakref.ref(model.mixer.linear.weight),
-    ]
-    del model
+    return [weakref.ref(model), weakref.ref(model.mixer.linear.weight)]
+
+
+@pytest.mark.usefixtures("no_garbage_collection")
+@pytest.mark.parametrize("make", [Model, lambda: copy.deepcopy(Model())])
+@pytest.mark.parametrize("runs", [False, True])
+def test_module_is_freed_immediately(make: Callable[[], Model], runs: bool) -> None:
+    references = use_model(make(), runs=runs)
+    assert [reference() for reference in references] == [None, None]
+
+
+@pytest.mark.usefixtures("no_garbage_collection")
+def test_module_is_freed_while_another_model_is_a_shard() -> None:
+    """As long as a shard exists, each call searches the stack for it."""
+
+    def make_shard(adapter: Adapter) -> nn.Module:
+        shard = nn.Linear(1, 1)
+        rank_local(shard, Exchange(Ring, adapter), "weight", samples="split")
+        return shard
+
+    _shards = simulate(2, make_shard)
+    references = use_model(Model(), runs=True)
     assert [reference() for reference in references] == [None, None]
 
 
