@@ -1,31 +1,28 @@
-"""Warns if ``torch.autograd.grad`` or ``backward(inputs=...)`` skips an exchange.
+"""Raises an error if ``torch.autograd.grad`` or ``backward(inputs=...)`` skips an exchange.
 
-If both the sender and the receiver skip an exchange's backward, nothing hangs, but the gradient is
-silently wrong. This comes up when computing gradient penalties or physical forces, which
-differentiate with respect to a leaf that isn't a parameter. If that leaf feeds into an exchange and
-gets its gradient before the exchange's backward runs, the peers' contributions are missing. We only
-warn about this, because the user may actually want the local gradient.
+If both the sender and the receiver skip an exchange's backward, nothing hangs, but the sender's
+gradient is missing the receiver's contribution. We catch this with a hook on each tensor that was
+sent, and on the leaves that it depends on. The sender may only want its local gradient, but we
+can't tell, so the error gives the fix for both meanings.
 
-We only check for skipped exchanges on a rank if none of the tensors it receives require grad. When
-tensors that require grad are sent in both directions, skipping the exchange is usually harmless.
-For example, a physics-informed neural network (PINN) sends ``u`` and then computes the local
-``du/dx``. We also don't need to check a rank that sends a tensor computed from its leaf and then
-uses the exchange's result. That rank will run the backward exchange, so its peer must either run it
-too or raise an error.
+We only check a rank if none of the tensors it receives require grad. When tensors that require grad
+are sent in both directions, skipping the exchange is usually harmless. For example, a
+physics-informed neural network (PINN) sends ``u`` and then computes the local ``du/dx``. If a loss
+does use the result, its rank will run the backward exchange, so the peer must either run it too or
+raise an error.
 """
 
 from __future__ import annotations
 
-import warnings
 import weakref
-from collections import Counter
 from contextlib import ExitStack
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from torch import Tensor
 from torch.utils.hooks import unserializable_hook
 
-from .._utils.autograd_graph import walk
+from .._utils.autograd_graph import edges_without_tokens
 from .._utils.reporting import at_rank, see_docs
 from .._utils.torch_internals import (
     backward_has_inputs,
@@ -33,92 +30,110 @@ from .._utils.torch_internals import (
     inside_backward,
     saved_tensors_freed,
 )
+from ..errors import ExchangeError
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from .._protocol.description import Label
-    from .._protocol.plan import Plan
-    from .._utils.reporting import Ranked
-    from .order import BackwardOrder
-    from .routing import Routing
+    from .call import Call
 
-# We only check whether backward skips an exchange for the first few exchanges at each call site. We
-# count per line of user code rather than per Call, because the shapes may never repeat.
-_WATCHED_RUNS = 8
+_WATCH = "collectives.watch"
 
 
-class SkippedBackwardCheck:
-    """Watches the first few exchanges at each call site, and warns at most once."""
+def watch_backward(
+    call: Call,
+    label: Label | None,
+    tensors: Sequence[Tensor],
+    receives: Sequence[int],
+    outputs: Sequence[Tensor | None],
+) -> None:
+    """Raise an error in any backward pass that reaches ``tensors`` but skips their exchange.
 
-    def __init__(self, where: Ranked, order: BackwardOrder) -> None:
-        self._where = where
-        self._order = order
-        self._watched_runs: Counter[object] = Counter()  # Keyed by call site.
-        self._has_warned = False
-
-    def watch(
-        self,
-        label: Label,
-        plan: Plan,
-        routing: Routing,
-        tensors: Sequence[Any],
-        receives: Sequence[int],
-    ) -> None:
-        """Add hooks to the latest exchange's inputs that warn if a backward pass skips it.
-
-        ``receives`` contains the indices of the results whose gradients will be sent back.
-        """
-        if self._watched_runs[label.call_site] >= _WATCHED_RUNS:
+    Args:
+        call: The exchange that was just added to the graph.
+        label: Its label, or ``None`` inside ``torch.func``.
+        tensors: Its inputs.
+        receives: The indices of the results whose gradients will be sent back.
+        outputs: The outputs of the autograd node that runs its backward.
+    """
+    plan = call.plan
+    for j in receives:
+        if plan.receives[j].peer not in (None, call.communicator.rank):
             return
-        if not self._order.find_chain(label.number) or inside_backward() or forward_ad_active():
-            return
-        self._watched_runs[label.call_site] += 1
-        sources = {plan.receives[j].peer for j in receives}
-        is_symmetric = plan.native and plan.native.name != "broadcast"
-        if is_symmetric or not sources.issubset([None, self._where.rank]):
-            return
+    is_symmetric = plan.native and plan.native.name != "broadcast"
+    if is_symmetric or inside_backward() or forward_ad_active():
+        return
+    sent = [tensors[i] for i in call.routing.remote_sends if tensors[i].requires_grad]
+    nodes = [x.grad_fn for x in outputs if x is not None and x.grad_fn is not None]
+    if sent and nodes:
+        nodes[0].register_prehook(_Watch(call, label, sent).stop)
 
-        @unserializable_hook  # type: ignore[untyped-decorator]
-        def hook(_: Tensor) -> None:
-            self._warn_if_skipped(label)
 
-        sent = [tensors[i] for i in routing.remote_sends]
+class _Watch:
+    """The hooks for one exchange. They're removed when its backward runs or its graph is freed."""
+
+    def __init__(self, call: Call, label: Label | None, sent: Sequence[Tensor]) -> None:
+        self._call = call
+        self._label = label
+        self._is_chained = call.is_chained and label is not None
         hooks = ExitStack()
-        for leaf in _input_leaves(sent):
-            hooks.callback(leaf.register_hook(hook).remove)
-        # Remove the hooks as soon as the exchange's backward runs or its graph is freed.
-        node: Any = self._order.token.grad_fn
-        node.register_prehook(weakref.finalize(node, hooks.close))
+        self._remove_hooks = weakref.finalize(self, hooks.close)
+        hook = unserializable_hook(partial(_Watch._check, weakref.ref(self)))  # type: ignore[no-untyped-call]
+        for x in {*sent, *self._find_leaves(sent)}:
+            hooks.callback(x.register_hook(hook).remove)
 
-    def _warn_if_skipped(self, label: Label) -> None:
-        # Don't warn if join() has been called since the exchange ran. The exchange then belongs to
-        # the joined loss, so even exchange.grad() would skip it.
-        if backward_has_inputs() and self._order.find_chain(label.number) and not self._has_warned:
-            self._has_warned = True
-            warnings.warn(
-                "an input's gradient may be missing other ranks' contributions, because autograd"
-                f" skipped {label} {at_rank(self._where)}. Use exchange.grad instead of"
-                f" torch.autograd.grad on all ranks. {see_docs('errors.md#incomplete-gradient')}",
-                stacklevel=1,
-            )
+    def stop(self, *_: object) -> None:
+        """Remove the hooks."""
+        self._remove_hooks()
 
+    def _is_active(self) -> bool:
+        if self._label is None or not self._is_chained:
+            return self._remove_hooks.alive
+        # After join(), the exchange belongs to the joined loss, so even exchange.grad() skips it.
+        chain = self._call.communicator.order.find_chain(self._label.number)
+        return self._remove_hooks.alive and chain is not None
 
-def _input_leaves(tensors: Sequence[Tensor]) -> list[Any]:
-    """Return the leaves that ``tensors`` depend on, excluding parameters and other subclasses."""
-    leaves: list[Any] = [x for x in tensors if x.is_leaf]
-    nodes = walk([x.grad_fn for x in tensors], _edges_without_tokens)
-    leaves += [getattr(node, "variable", None) for node in nodes]
-    # The numel() check filters out the root token, which is empty.
-    return [x for x in leaves if type(x) is Tensor and x.requires_grad and x.numel()]
+    def _find_leaves(self, sent: Sequence[Tensor]) -> list[Tensor]:
+        """Return the leaves behind ``sent``, except in graphs that are already being watched."""
+        leaves = []
+        stack: list[Any] = [x.grad_fn for x in sent]
+        while stack:
+            node = stack.pop()
+            if node is None:
+                continue
+            if hasattr(node, "variable"):
+                leaves.append(node.variable)
+                if not self._is_chained:
+                    # Without a chain, dropping the result frees the graph between here and there.
+                    node.metadata[_WATCH] = (self, ())
+                continue
+            watch, _ = node.metadata.get(_WATCH, (None, None))
+            # A loss that's logged after its backward pass has a freed graph.
+            if watch is self or (watch and watch._is_active()) or saved_tensors_freed(node):
+                continue
+            # Like autograd_graph.protect, storing the edges makes it safe to free a deep graph.
+            node.metadata[_WATCH] = (self, node.next_functions)
+            stack += [parent for parent, _ in edges_without_tokens(node)]
+        # The numel() check filters out the root token, which is empty.
+        return [x for x in leaves if x.requires_grad and x.numel()]
 
-
-def _edges_without_tokens(node: Any) -> Any:
-    """Return a node's edges, except the ones to tokens (the first output of a chained node)."""
-    if saved_tensors_freed(node):  # For example, a loss that's logged after its backward pass.
-        return []
-    return [
-        (parent, index)
-        for parent, index in node.next_functions
-        if index > 0 or not hasattr(parent, "chain_position")
-    ]
+    @staticmethod
+    def _check(reference: weakref.ref[_Watch], _: Tensor) -> None:
+        self = reference()
+        if self is None:
+            return
+        is_skipped = self._is_active() and backward_has_inputs()
+        self.stop()
+        if not is_skipped:
+            return
+        call = self._call
+        fix = "Use exchange.grad on all ranks"
+        if not self._is_chained:
+            fix = "Send it through an Exchange, and use exchange.grad on all ranks"
+        raise ExchangeError(
+            "an input's gradient would be missing other ranks' contributions, because autograd"
+            f" skipped {self._label or call.plan.operation} {at_rank(call.communicator)}. {fix}. If"
+            " you only want the local gradient, compute it before the exchange."
+            f" {see_docs('errors.md#incomplete-gradient')}"
+        )

@@ -63,3 +63,17 @@ def walk(
             visited.add(node)
             yield node
             stack += [parent for parent, _ in edges_of(node)]
+
+
+def edges_without_tokens(node: Any) -> list[tuple[Any, int]]:
+    """Return a node's edges, except the ones that only order the backward pass.
+
+    Those are a join's last input, and any edge to a chained node's first output.
+    """
+    if hasattr(node, "is_join"):
+        return list(node.next_functions[:-1])
+    return [
+        (parent, index)
+        for parent, index in node.next_functions
+        if index > 0 or not hasattr(parent, "chain_position")
+    ]

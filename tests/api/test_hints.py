@@ -241,9 +241,40 @@ def keep_result_for_later(ring: Exchange, x: Tensor, *, joins_result: bool) -> T
 
 HINTS["result_kept_for_a_later_backward_pass"] = Hint(
     mistake=lambda ring, x: keep_result_for_later(ring, x, joins_result=False),
-    words="call join() on it right away, e.g. fake = exchange.join(exchange.all_gather(x))",
+    words="In a GAN, call join() on the generated tensor before detaching it",
     fixed=lambda ring, x: keep_result_for_later(ring, x, joins_result=True),
     single_process=lambda batches: [2 * torch.cat(batches)] * 3,
+)
+
+
+def two_losses(ring: Exchange, x: Tensor, *, adds: bool) -> Tensor:
+    rows = ring.all_gather(x)
+    first, second = rows.sum(), rows.square().sum()
+    if adds:
+        return first + second
+    ring.join(first).backward()
+    return second
+
+
+HINTS["two_losses_that_share_a_gather"] = Hint(
+    mistake=partial(two_losses, adds=False),
+    words="add them and call backward() once",
+    fixed=partial(two_losses, adds=True),
+    single_process=lambda batches: [sum((x + x.square()).sum() for x in batches)] * 3,  # type: ignore[list-item]
+)
+
+
+def step_with_a_queue(ring: Exchange, x: Tensor, *, detaches: bool) -> Tensor:
+    queue = ring.all_gather(x.detach().requires_grad_())
+    ring.join(queue.sum()).backward()
+    return x @ (queue.detach() if detaches else queue).T
+
+
+HINTS["queue_that_is_not_detached"] = Hint(
+    mistake=partial(step_with_a_queue, detaches=False),
+    words="e.g. in a queue, detach it",
+    fixed=partial(step_with_a_queue, detaches=True),
+    single_process=lambda batches: [x @ torch.cat(batches).detach().T for x in batches],
 )
 
 

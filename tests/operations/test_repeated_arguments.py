@@ -374,6 +374,7 @@ TABLE = {
         grad_outputs=Forms([without_grad()], same=[[None]], invalid=[[None, None]]),
         retain_graph=Forms([True], same=[False]),
         create_graph=FLAG,
+        same_loss=Forms([True], same=[False]),
     ),
     "mark_step": Row(
         {"numbers": (1,)}, call=mark_step,

@@ -182,6 +182,9 @@ def check_streams(side: str, order: int) -> None:
     streams = (other, main) if side == "start" else (main, other)
     for name, options in OPERATIONS:
         expected = run(partial(with_torch, name, **options), main, main, torch.autograd.grad)
-        for owner, grad in ((ring, ring.grad), (functional, torch.autograd.grad)):
+        for owner, grad in (
+            (ring, partial(ring.grad, same_loss=False)),
+            (functional, torch.autograd.grad),
+        ):
             start = partial(call, owner, name, ring.size, async_op=True, **options)
             assert_close(run(start, *streams, grad), expected, msg=str(start))

@@ -92,7 +92,7 @@ def observe(
     unrelated = torch.zeros((), device=results[0].device, requires_grad=True)
     grad: Any = partial(torch.autograd.grad, allow_unused=True)
     if isinstance(owner, Exchange):
-        grad = owner.grad
+        grad = partial(owner.grad, same_loss=False)
     terms = results
     for i in range(1, order + 1):
         loss = sum(((rank + j + 1) * y * y).sum() for j, y in enumerate(terms)) + unrelated

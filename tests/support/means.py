@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from functools import partial
+from typing import Any
+
 import torch
 from torch import Tensor
 from torch.testing import assert_close
@@ -30,7 +33,8 @@ def check_global_mean(adapter: Adapter, mask_dims: int, has_exchange: bool) -> N
     x = own(full).requires_grad_()
     mean = global_mean(x, exchange if has_exchange else None, mask=own(mask) if mask_dims else None)
     loss = (exchange.rank + 1) * mean.sin().sum()
-    (gradient,) = torch.autograd.grad(loss, x, create_graph=True)
+    grad: Any = partial(exchange.grad, same_loss=False) if has_exchange else torch.autograd.grad
+    (gradient,) = grad(loss, x, create_graph=True)
     exchange.join((gradient * x).square().sum()).backward()
     assert_close(
         [mean.cpu(), gradient, x.grad], [expected, own(first), own(second)], rtol=0, atol=1e-12

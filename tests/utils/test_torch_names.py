@@ -63,7 +63,7 @@ def test_the_node_of_a_leaf() -> None:
         "_engine.autograd.none_grads:propagate_none_grads",
         "_engine.autograd.fsdp:_find_usages",
         "_engine.autograd.join:is_constant",
-        "_engine.skipped_backward:_input_leaves",
+        "_engine.skipped_backward:_Watch._find_leaves",
     )
     if torch.__version__ >= "2.10":
         check("grad_dtype", dir(x), "_engine.autograd.none_grads:_fill_none_grad")

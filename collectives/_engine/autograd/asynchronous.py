@@ -30,6 +30,7 @@ from .. import async_request
 from ..call import Signature, prepare_call
 from ..endpoint import run_single_rank_hooks
 from ..gradient_flow import find_aliases
+from ..skipped_backward import watch_backward
 from .communicate import (
     Backward,
     Gradients,
@@ -145,9 +146,7 @@ def _start_recorded(
         start = prepare_inputs(communicator, [start_output]) if is_late else [start_output]
         is_on_chain = call.is_chained and not is_late
         outputs = apply_ordered(_Wait, communicator, state, start, is_chained=is_on_chain)
-        communicator.skipped_backward.watch(
-            started.label, call.plan, call.routing, tensors, flow.receives
-        )
+        watch_backward(call, started.label, tensors, flow.receives, outputs)
         return outputs[: len(results)]
 
     return wait
@@ -184,7 +183,7 @@ class _StartedExchange:
         assert wait is not None
         self._wait_for_gradients = None  # Don't let the graph keep the gradients alive.
         gradients = wait()
-        prepare_for_none_grads(ctx, gradients, self.grad_flags.requires_grad)
+        prepare_for_none_grads(ctx, self.call, gradients, self.grad_flags.requires_grad)
         return gradients
 
 

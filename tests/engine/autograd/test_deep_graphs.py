@@ -249,8 +249,8 @@ def test_visits_grow_linearly_with_the_ticks(is_async: bool, uses_results: bool)
             mock.patch.object(none_grads, "is_hook_node", wraps=is_hook_node) as none_grad_walk,
             mock.patch.object(
                 skipped_backward,
-                "_edges_without_tokens",
-                wraps=skipped_backward._edges_without_tokens,
+                "edges_without_tokens",
+                wraps=skipped_backward.edges_without_tokens,
             ) as watched,
         ):
             simulate(2, program, ticks)

@@ -1,20 +1,20 @@
-"""Tests for the warning about an exchange that ``torch.autograd.grad`` skips at both ends."""
+"""Tests for the error about an exchange that ``torch.autograd.grad`` skips at both ends."""
 
 from __future__ import annotations
 
 import copy
 import pickle
-import warnings
 import weakref
 from typing import Any
 
 import pytest
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
 from adapters.raw_ddp import RawDDPAdapter
-from collectives import Adapter, Exchange, Ring
+from collectives import Adapter, Exchange, Ring, functional
+from collectives.errors import ExchangeError
 from collectives.testing import simulate
 
 sizes = pytest.mark.parametrize("size", [1, 2, 3])
@@ -54,27 +54,68 @@ def input_gradient(adapter: Adapter, size: int, how: str, is_async: bool) -> flo
 @sizes
 @modes
 @pytest.mark.parametrize("how", ["grad", "inputs"])
-def test_skipped_exchange_warns_once(size: int, is_async: bool, how: str) -> None:
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        assert simulate(size, input_gradient, size, how, is_async)[0] == 2
-    assert len(caught) == (size > 1)
-    for warning in caught:
-        for part in ("exchange.grad", "shift", "test_skipped.py", f"rank 0 of {size}"):
-            assert part in str(warning.message)
+def test_skipped_exchange_raises(size: int, is_async: bool, how: str) -> None:
+    if size == 1:
+        assert simulate(size, input_gradient, size, how, is_async) == [2]
+        return
+    message = rf"skipped .*shift.*test_skipped.py.*rank 0 of {size}.*Use exchange.grad on all ranks"
+    with pytest.raises(ExchangeError, match=message):
+        simulate(size, input_gradient, size, how, is_async)
+
+
+def stage_loss(api: Any, rank: int, weight: Tensor) -> tuple[Tensor, Tensor]:
+    """Return a pipeline stage's loss and activation. The first stage has an auxiliary loss."""
+    if rank == 0:
+        hidden = 3 * weight
+        _ = api.permute(hidden, [(0, 1)])
+        return weight.square().sum(), hidden
+    hidden = api.permute(torch.zeros(1), [(0, 1)])
+    return (weight * hidden).sum(), weight
+
+
+@pytest.mark.parametrize("how", ["parameters", "inputs=", "activation", "functional", "torch.func"])
+def test_first_stage_raises(how: str) -> None:
+    def program(adapter: Adapter) -> None:
+        ring = Exchange(Ring, adapter)
+        weight = nn.Parameter(torch.tensor([2.0]))
+        for _ in range(10):  # The check doesn't stop after the first steps.
+            ring.join(stage_loss(ring, ring.rank, weight)[0]).backward()
+        if how == "torch.func":
+            torch.func.grad(lambda w: stage_loss(ring, ring.rank, w)[0])(weight.detach())
+            return
+        loss, hidden = stage_loss(functional if how == "functional" else ring, ring.rank, weight)
+        if how == "inputs=":
+            loss.backward(inputs=[weight])  # type: ignore[no-untyped-call]
+        elif how == "activation":
+            torch.autograd.grad(loss + hidden.sum(), hidden)
+        else:
+            torch.autograd.grad(loss, weight)
+
+    with pytest.raises(ExchangeError, match=r"skipped .*permute.*rank 0 of 2.*exchange.grad"):
+        simulate(2, program)
+
+
+def test_exchange_grad_gives_the_first_stage_both_contributions() -> None:
+    def program(adapter: Adapter) -> Any:
+        ring = Exchange(Ring, adapter)
+        weight = nn.Parameter(torch.tensor([2.0]))
+        return ring.grad(stage_loss(ring, ring.rank, weight)[0], weight)
+
+    assert simulate(2, program) == [(2 * 2 + 3 * 2,), (6,)]
 
 
 @sizes
 @modes
 @pytest.mark.parametrize("how", ["exchange.grad", "backward", "checkpoint", "detach"])
-def test_fixes_do_not_warn(size: int, is_async: bool, how: str) -> None:
+def test_fixes_do_not_raise(size: int, is_async: bool, how: str) -> None:
     expected = 2 if size == 1 or how == "detach" else 8
     assert simulate(size, input_gradient, size, how, is_async)[0] == expected
 
 
-def test_local_gradient_before_the_exchange_does_not_warn() -> None:
+@pytest.mark.parametrize("periodic", [False, True])
+def test_local_gradient_before_the_exchange_does_not_raise(periodic: bool) -> None:
     def program(adapter: Adapter) -> float:
-        exchange = Exchange(Ring, adapter)
+        exchange = Exchange(Ring(2, periodic=periodic), adapter)
         x = torch.tensor(1.0 + exchange.rank, requires_grad=True)
         u = x * x
         (local,) = torch.autograd.grad(u, x, create_graph=True)
@@ -82,12 +123,12 @@ def test_local_gradient_before_the_exchange_does_not_warn() -> None:
         assert x.grad is not None
         return x.grad.item()
 
-    assert simulate(2, program) == [4, 6]
+    assert simulate(2, program) == [4, 6 if periodic else 2]
 
 
 @sizes
 @modes
-def test_local_gradient_after_a_shift_on_a_closed_ring_does_not_warn(
+def test_local_gradient_after_a_shift_on_a_closed_ring_does_not_raise(
     size: int, is_async: bool
 ) -> None:
     def program(adapter: Adapter) -> Any:
@@ -104,26 +145,26 @@ def test_local_gradient_after_a_shift_on_a_closed_ring_does_not_warn(
     assert simulate(size, program) == list(expected)
 
 
-def test_root_of_a_broadcast_warns_however_deep_its_input_lies() -> None:
+def test_root_of_a_broadcast_raises_however_deep_its_input_lies() -> None:
     def program(adapter: Adapter) -> None:
         y = x = torch.ones(1, requires_grad=True)
         for _ in range(6000):
             y = -y
         exchange = Exchange(Ring, adapter)
-        exchange.broadcast(y, 1)
+        _ = exchange.broadcast(y, 1)
         torch.autograd.grad(x.sum(), x)
 
-    with pytest.warns(UserWarning, match="skipped .*broadcast.*rank 1 of 2"):
+    with pytest.raises(ExchangeError, match=r"skipped .*broadcast.*rank 1 of 2"):
         simulate(2, program)
 
 
-def test_process_without_a_group_does_not_warn() -> None:
+def test_process_without_a_group_does_not_raise() -> None:
     assert input_gradient(RawDDPAdapter(alone=True), 1, "grad", is_async=False) == 2
 
 
 @sizes
 @modes
-def test_complete_gradients_do_not_warn(size: int, is_async: bool) -> None:
+def test_complete_gradients_do_not_raise(size: int, is_async: bool) -> None:
     def program(adapter: Adapter) -> None:
         exchange = Exchange(Ring, adapter)
         x, other = torch.ones(2, requires_grad=True), torch.ones(2, requires_grad=True)
@@ -162,7 +203,7 @@ def test_hooks_leave_no_trace(size: int, runs_backward: bool) -> None:
         exchange = Exchange(Ring(size, periodic=False), adapter)
         x: Any = torch.ones(1, requires_grad=True)
         is_watched = []
-        for length in range(1, 11):  # New shapes do not restart the count.
+        for length in range(1, 11):
             y = exchange.shift(x.repeat(length))
             is_watched.append(bool(x._backward_hooks))
             pickle.dumps(x)
@@ -178,5 +219,5 @@ def test_hooks_leave_no_trace(size: int, runs_backward: bool) -> None:
         return is_watched
 
     sender, *receivers = simulate(size, program)
-    assert sender == [size > 1] * 8 + [False] * 2
+    assert sender == [size > 1] * 10
     assert not any(map(any, receivers))

@@ -65,7 +65,7 @@ class _OneRank(nn.Module):
             loss = model(step)
             if step.ending == "exchange.grad":
                 inputs = {name: self.leaves[name] for name in GRAD_INPUTS}
-                self.grad(self.ring.grad, loss, inputs, f"step {index}")
+                self.grad(self.exchange_grad, loss, inputs, f"step {index}")
             elif step.ending != "no backward" and (
                 loss.requires_grad or self.program.expects_backward(step)
             ):
@@ -132,7 +132,7 @@ class _OneRank(nn.Module):
                 case Checkpoint():
                     self.checkpoint(statement, variables, waits)
                 case Grad(target, api, output, names, create_graph):
-                    grad = self.ring.grad if api == "exchange" else _torch_grad
+                    grad = self.exchange_grad if api == "exchange" else _torch_grad
                     grad = partial(grad, retain_graph=True, create_graph=create_graph)
                     inputs = {name: variables[name] for name in names}
                     gradients = self.grad(grad, local.loss_of(variables[output]), inputs, target)
@@ -195,6 +195,9 @@ class _OneRank(nn.Module):
         waits |= later_waits
         variables.update(zip(targets, values, strict=True))
 
+    def exchange_grad(self, *arguments: Any, **options: Any) -> Sequence[Tensor | None]:
+        return self.ring.grad(*arguments, same_loss=False, **options)
+
     def grad(
         self, grad: Callable[..., Any], loss: Tensor, inputs: Variables, where: str
     ) -> Sequence[Tensor | None]:
@@ -220,4 +223,6 @@ def _integers(x: Tensor, *, is_bulky: bool) -> Tensor:
 def _torch_grad(loss: Tensor, inputs: list[Tensor], **options: Any) -> Sequence[Tensor | None]:
     if not inputs or not loss.requires_grad:
         return [None] * len(inputs)
-    return torch.autograd.grad(loss, inputs, allow_unused=True, **options)
+    # We want the sum of the ranks' losses. With tensors as inputs, the library might have to ask.
+    edges = [torch.autograd.graph.get_gradient_edge(x) for x in inputs]
+    return torch.autograd.grad(loss, edges, allow_unused=True, **options)
