@@ -458,21 +458,19 @@ def test_torchscript_ignores_a_loss_that_forward_does_not_call(loss: Any) -> Non
         lambda e: distributed_sampler(range(4), e, replicate=()),
     ],
 )
-def test_reading_the_ranks_too_early_warns_once_with_that_line(read: Any) -> None:
+def test_reading_the_ranks_too_early_raises_with_that_line(read: Any) -> None:
     exchange = Exchange(Ring, RawDDPAdapter())
     read(exchange)
     spawned = pickle.loads(pickle.dumps(exchange))
     line = f"test_single_process.py:{read.__code__.co_firstlineno} "
     with fake_world(1, 3):
-        for each in (exchange, spawned):
-            with pytest.warns(UserWarning, match=f"{line}.*rank 1 of 3"):
-                assert each.size == 3
+        for each in (exchange, exchange, spawned):
+            with pytest.raises(ContextError, match=f"{line}.*rank 1 of 3"):
+                each.shift(X)
     assert exchange.shift(X).shape == X.shape
-    with fake_world(1, 3):
-        assert exchange.size == 3
 
 
-def test_exchanging_early_does_not_warn() -> None:
+def test_exchanging_early_is_allowed() -> None:
     model = Model()
     model(X)
     with fake_world(1, 3):
