@@ -55,8 +55,9 @@ def gradient_cache(encoder: Callable[..., T], /, *args: Any, chunk_size: int, **
     DDP reduces the gradients once per step, and the number of chunks may differ across ranks. With
     DDP, either call this function inside DDP's forward pass (e.g. in Lightning's
     ``training_step``), or pass the DDP or Fabric module itself as the encoder. An empty batch is
-    passed to the encoder as a single empty chunk. If the encoder can't handle that, return
-    ``torch.zeros(0, dim)`` in that case and use ``find_unused_parameters=True``.
+    passed to the encoder as a single empty chunk. If the encoder can't handle that, have it run a
+    dummy sample and drop the result, e.g. ``tower(x.new_ones(1, *x.shape[1:]))[:0]``. DDP needs
+    every rank's output to depend on the parameters.
 
     Some encoders need extra care:
 
