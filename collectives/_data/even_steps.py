@@ -7,11 +7,11 @@ a length, and before each step otherwise.
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, Literal, NoReturn, TypeVar, overload
 
+import torch
 from torch.utils.data import DataLoader, IterableDataset
 
 from .._engine.endpoint import Endpoint
@@ -31,11 +31,14 @@ Mode = Literal["min_size", "max_size"]
 
 _EXHAUSTED: Final = object()  # We can't use None as the sentinel, since it's a valid batch.
 _UNSIZED: Final = -1  # The length we use for a loader that doesn't have len().
+# We consider a loader without len() endless if its extra batches exceed both of these limits.
+_MAX_EXTRA_BATCHES: Final = 1000
+_MAX_EXTRA_EPOCHS: Final = 4
 
 
 @overload
 def even_steps(
-    loader: DataLoader[T], exchange: Exchange, *, mode: Mode = "min_size"
+    loader: DataLoader[T], exchange: Exchange, *, mode: Mode | None = None
 ) -> DataLoader[T]: ...
 
 
@@ -44,7 +47,7 @@ def even_steps(
     loader: Iterable[T],
     exchange: Exchange,
     *,
-    mode: Literal["min_size"] = "min_size",
+    mode: Literal["min_size"] | None = None,
 ) -> Iterable[T]: ...
 
 
@@ -55,7 +58,7 @@ def even_steps(
 
 
 def even_steps(
-    loader: Iterable[T], exchange: Exchange, *, mode: Mode = "min_size"
+    loader: Iterable[T], exchange: Exchange, *, mode: Mode | None = None
 ) -> Iterable[T | None]:
     """Wrap ``loader`` so that it yields the same number of batches on every rank.
 
@@ -75,8 +78,8 @@ def even_steps(
     lengths differ a lot, but the ranks check with each other after every batch, so the timeout only
     has to cover one batch. For torchdata's ``StatefulDataLoader``, draining is only necessary if
     the dataset is one of these stateful ``IterableDataset`` classes. Data without a length might be
-    infinite, so it's never read to the end. In that case, you get a warning for a stateful loader
-    other than torchdata's, but not for a stateful dataset.
+    infinite, so you get an error if a rank has more than 1,000 extra batches and more than four
+    epochs' worth.
 
     The extra batches are only drained if the loop runs to the end. A Lightning Trainer stops after
     ``len()`` batches without exhausting the iterator, with or without ``even_steps``.
@@ -97,14 +100,17 @@ def even_steps(
             skips the training step when the batch is ``None``, so use ``"min_size"`` for its
             training loader. ``BasePredictionWriter`` fails on a ``None`` batch, so write your
             predictions in ``on_predict_batch_end`` instead. The names match the modes of
-            Lightning's ``CombinedLoader``.
+            Lightning's ``CombinedLoader``. The default is ``"min_size"``, except that a loop that
+            starts under ``torch.no_grad()`` (e.g. validation) raises an error instead of dropping
+            batches.
 
     Returns:
         An iterable over the batches, which also exposes ``loader``'s attributes.
 
     Raises:
-        ArgumentError: If ``len(loader)`` doesn't match the number of batches it yields, or if
-            ``loader`` is a Lightning ``CombinedLoader``.
+        ArgumentError: If ``len(loader)`` doesn't match the number of batches it yields, if
+            ``loader`` is a Lightning ``CombinedLoader``, or if an evaluation loop without ``mode``
+            would drop batches.
         ExchangeError: If another rank fails or breaks out of its loop.
 
     Example:
@@ -122,7 +128,7 @@ def even_steps(
             f"even_steps: expected an Exchange, got {exchange!r}. Call it as"
             " even_steps(loader, exchange)."
         )
-    if mode not in ("min_size", "max_size"):
+    if mode not in (None, "min_size", "max_size"):
         raise ArgumentError(f"even_steps: mode must be 'min_size' or 'max_size', got {mode!r}")
     if is_instance(loader, "CombinedLoader"):
         raise ArgumentError(
@@ -133,7 +139,7 @@ def even_steps(
     return wrap(loader, exchange, mode)
 
 
-def _wrap_dataloader(loader: Any, exchange: Exchange, mode: Mode) -> Iterable[Any]:
+def _wrap_dataloader(loader: Any, exchange: Exchange, mode: Mode | None) -> Iterable[Any]:
     """Return a view of ``loader`` that shares its state but iterates in step with other ranks."""
     base: Any = type(loader)
 
@@ -171,7 +177,9 @@ def _wrap_dataloader(loader: Any, exchange: Exchange, mode: Mode) -> Iterable[An
 class _EvenSteps:
     """An iterable that yields the same number of items on all ranks."""
 
-    def __init__(self, loader: Any, exchange: Exchange, mode: Mode) -> None:
+    _may_be_uneven = True  # False during an evaluation loop if the user didn't choose a mode.
+
+    def __init__(self, loader: Any, exchange: Exchange, mode: Mode | None) -> None:
         self.__wrapped__ = loader
         self._exchange = exchange
         self._mode = mode
@@ -206,6 +214,7 @@ class _EvenSteps:
             # Other ranks may have already called len(), which is a collective, e.g. for a progress
             # bar that only some ranks display. Make the matching call here.
             self._agree_on_length()
+        self._may_be_uneven = self._mode is not None or torch.is_grad_enabled()
         self._num_steps = self._agree_on_length()
         batches = self._start_loader()
         step = self._exchange._endpoint.communicator.step
@@ -245,8 +254,10 @@ class _EvenSteps:
         yield from [None] * (num_steps - length)
 
     def _iterate_unsized(self, batches: Iterator[Any]) -> Iterator[Any]:
+        num_steps = 0
         batch = next(batches, _EXHAUSTED)
         while self._agree("next step", int(batch is not _EXHAUSTED)):
+            num_steps += 1
             if batch is _EXHAUSTED:
                 yield None
             else:
@@ -254,45 +265,45 @@ class _EvenSteps:
                 batch = next(batches, _EXHAUSTED)
         # Make sure that resuming from a state saved now won't yield the batches we dropped.
         is_finished = mark_epoch_finished(batches)
-        if self._mode == "min_size" and self._may_drain:
-            self._drain(batches, has_more=batch is not _EXHAUSTED, is_finished=is_finished)
+        if self._mode != "max_size" and self._may_drain:
+            is_stateful = hasattr(self.__wrapped__, "load_state_dict") and not is_finished
+            must_drain = batch is not _EXHAUSTED and (is_stateful or self._has_stateful_dataset)
+            self._drain(batches if must_drain else iter(()), num_steps)
 
-    def _drain(self, batches: Iterator[Any], *, has_more: bool, is_finished: bool) -> None:
+    def _drain(self, batches: Iterator[Any], num_steps: int) -> None:
         """Exhaust a stateful loader or dataset. Some won't start a new epoch otherwise.
 
         All ranks must call this, even if they have nothing to drain.
         """
-        loader = self.__wrapped__
-        length = loader_length(loader)
-        is_stateful = hasattr(loader, "load_state_dict") and not is_finished
-        extra_batches: Iterator[Any] = iter(())
-        if length != _UNSIZED and has_more and (is_stateful or self._has_stateful_dataset):
-            extra_batches = islice(batches, length)  # Even data with a len() may be endless.
+        length = loader_length(self.__wrapped__)
+        limit = length  # Even data with a len() may be endless.
+        if length == _UNSIZED:
+            limit = max(_MAX_EXTRA_BATCHES, _MAX_EXTRA_EPOCHS * num_steps)
+        extra_batches = islice(batches, limit)
         # Synchronize after every batch. If the other ranks moved on, their next exchange would have
         # to wait for the entire drain, and could time out.
         are_all_drained = False
         while not are_all_drained:
             is_drained = next(extra_batches, _EXHAUSTED) is _EXHAUSTED
             are_all_drained = bool(self._agree("draining", int(is_drained)))
-
-        exchange = self._exchange
-        if length == _UNSIZED and is_stateful and exchange.rank == 0 and exchange.size > 1:
-            warnings.warn(
-                f"even_steps: {type(loader).__name__} is stateful but has no len(), so it"
-                " may be endless and we don't read it to the end on ranks with extra batches. If"
-                " it only starts a new epoch once it's exhausted, those ranks will stay in the old"
-                " epoch. If it's finite, give it a __len__.",
-                stacklevel=1,
+        if length == _UNSIZED and next(batches, _EXHAUSTED) is not _EXHAUSTED:
+            self._abort(
+                f"the loop ended after {num_steps} steps, but this rank's stateful loader has more"
+                f" than {limit} extra batches, and may not start a new epoch until it's exhausted",
+                "Give the loader or its dataset a __len__. We then read and discard up to that"
+                " many extra batches.",
             )
 
     def _raise_wrong_length(self, length: int, actual: str) -> NoReturn:
-        error = rank_error(
-            self._exchange,
-            "even_steps",
+        self._abort(
             f"len(loader) is {length}, but the loader yielded {actual} batches",
             "Fix the loader's __len__, or remove it so that the ranks check for remaining batches"
             " before every step.",
         )
+
+    def _abort(self, problem: str, hint: str) -> NoReturn:
+        """Raise an error that only this rank has detected, and report it to the others."""
+        error = rank_error(self._exchange, "even_steps", problem, hint)
         if self._exchange.size > 1:
             self._exchange.abort(str(error))
         raise error
@@ -315,8 +326,10 @@ class _EvenSteps:
         exchange = self._exchange
         # Raise any earlier failure here, since the advice added below wouldn't apply to it.
         exchange._endpoint.communicator.check_ready()
-        call_key = CallKey("even_steps", format_arguments(mode=self._mode, topic=topic))
-        values = [count, self._is_length_inexact, self._may_drain]
+        call_key = CallKey(
+            "even_steps", format_arguments(mode=self._mode or "min_size", topic=topic)
+        )
+        values = [count, self._is_length_inexact, self._may_drain, self._may_be_uneven]
         try:
             minima, maxima = min_and_max(exchange, call_key, values)
         except ExchangeError as error:
@@ -327,10 +340,20 @@ class _EvenSteps:
             )
             raise
         smallest = minima[0]
-        largest, inexact, may_drain = maxima
+        largest, inexact, may_drain, may_be_uneven = maxima
+        if _UNSIZED < smallest < largest and not may_be_uneven:
+            counts = f"{smallest} to {largest}" if topic == "lengths" else "different numbers of"
+            raise rank_error(
+                exchange,
+                "even_steps",
+                f"the ranks have {counts} batches, so this loop wouldn't evaluate all samples",
+                'Pass mode="max_size". A rank that has run out then gets None, and should make the'
+                " same exchanges with an empty batch. If you want to drop the extra batches, pass"
+                ' mode="min_size".',
+            )
         self._is_length_inexact = bool(inexact)
         self._may_drain = bool(may_drain)
-        if self._mode == "min_size" or smallest == _UNSIZED:
+        if self._mode != "max_size" or smallest == _UNSIZED:
             return smallest
         return largest
 

@@ -495,16 +495,71 @@ def test_drain_of_endless_data_stops_after_its_length() -> None:
     assert simulate(2, program) == [[(0, 0), (0, 1)]] * 2
 
 
-def test_stateful_loader_without_a_length_warns_instead_of_being_drained() -> None:
-    def program(adapter: Adapter) -> int:
-        exchange = Exchange(Ring, adapter)
-        loader = Rewinding((2, 5, 5)[exchange.rank])
-        assert list(even_steps(loader, exchange)) == [(0, 0), (0, 1)]
-        return loader.epoch
+class UnsizedDataset(Rewinding, IterableDataset[tuple[int, int]]):
+    def __iter__(self) -> Iterator[tuple[int, int]]:
+        while self.start < self.length:
+            self.start += 1
+            yield self.epoch, self.start - 1
+        self.epoch += 1
+        self.start = 0
 
-    with pytest.warns(UserWarning, match="Rewinding is stateful but has no len") as caught:
-        assert simulate(3, program) == [1, 0, 0]
-    assert len(caught) == 1
+
+@pytest.mark.parametrize("has_dataloader", [False, True])
+def test_stateful_data_without_a_length_starts_a_new_epoch(has_dataloader: bool) -> None:
+    def program(adapter: Adapter) -> list[list[tuple[int, int]]]:
+        exchange = Exchange(Ring, adapter)
+        loader: Any = UnsizedDataset((3, 5, 20)[exchange.rank])
+        if has_dataloader:
+            loader = DataLoader(loader, batch_size=None, collate_fn=tuple)
+        return [list(even_steps(loader, exchange)) for _ in range(3)]
+
+    epochs = [[(epoch, index) for index in range(3)] for epoch in range(3)]
+    assert simulate(3, program) == [epochs] * 3
+
+
+@pytest.mark.slow
+def test_stateful_loader_that_seems_endless_needs_a_length() -> None:
+    def program(adapter: Adapter, kind: Any) -> list[list[tuple[int, int]]]:
+        exchange = Exchange(Ring, adapter)
+        loader = even_steps(kind((1, 1010)[exchange.rank]), exchange)
+        return [list(loader) for _ in range(2)]
+
+    with pytest.raises(ArgumentError, match=r"more than 1000 extra batches.*a __len__"):
+        simulate(2, program, UnsizedDataset)
+    assert simulate(2, program, RewindingDataset) == [[[(0, 0)], [(1, 0)]]] * 2
+
+
+@pytest.mark.parametrize("convert", [list, iter])
+@pytest.mark.parametrize("context", [torch.no_grad, torch.inference_mode])
+def test_evaluation_does_not_drop_batches_by_default(convert: Any, context: Any) -> None:
+    def program(adapter: Adapter, count: int, mode: Any) -> list[int]:
+        exchange = Exchange(Ring, adapter)
+        loader = convert(torch.arange(count)[exchange.rank :: 3].split(1))
+        seen: list[int] = []
+        with context():
+            for batch in even_steps(loader, exchange, mode=mode):
+                x = torch.arange(0) if batch is None else batch
+                seen += exchange.all_gather(x).tolist()
+        return seen
+
+    counts = "3 to 4" if convert is list else "different numbers of"
+    with pytest.raises(ArgumentError, match=f'have {counts} batches.*Pass mode="max_size"'):
+        simulate(3, program, 10, None)
+    assert simulate(3, program, 10, "max_size") == [list(range(10))] * 3
+    assert simulate(3, program, 10, "min_size") == [list(range(9))] * 3
+    assert simulate(3, program, 9, None) == [list(range(9))] * 3
+
+
+def test_training_drops_batches_even_if_one_rank_is_frozen() -> None:
+    def program(adapter: Adapter) -> list[int]:
+        exchange = Exchange(Ring, adapter)
+        steps: Any = even_steps(range(2 + exchange.rank), exchange)
+        with torch.no_grad():
+            assert len(steps) == 2
+        with torch.set_grad_enabled(exchange.rank > 0):
+            return list(steps)
+
+    assert simulate(3, program) == [[0, 1]] * 3
 
 
 def test_stateless_loader_is_not_drained() -> None:

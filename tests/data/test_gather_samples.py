@@ -644,7 +644,7 @@ def test_batch_limits_and_samplers_under_a_trainer(rank: int) -> None:
         trainer.test(module, loader, verbose=False)
         expect(module.results.pop(), range(7))
     trainer = make_trainer(namespace, use_distributed_sampler=False)
-    outputs = trainer.predict(module, even_steps(uneven, exchange))
+    outputs = trainer.predict(module, even_steps(uneven, exchange, mode="min_size"))
     assert_rejected(
         'dropped 5 of 6 batches.*mode="max_size"', outputs, trainer.predict_dataloaders, exchange
     )
@@ -669,6 +669,19 @@ def test_outputs_of_the_sanity_check_are_rejected(limit: float, message: str) ->
     loader = DataLoader(samples(20))
     with pytest.raises(ArgumentError, match=f"(?s){message} batches.*sanity check"):
         make_trainer("lightning.pytorch", limit_val_batches=limit).fit(module, loader, loader)
+
+
+@pytest.mark.sample("ranks=2-predict")
+@pytest.mark.ranks(2)
+@pytest.mark.parametrize("stage", ["fit", "validate", "test", "predict"])
+def test_trainer_does_not_evaluate_only_some_batches(rank: int, stage: str) -> None:
+    module = make_module("lightning.pytorch")
+    loader = DataLoader(samples(7), sampler=[range(3), range(3, 7)][rank])
+    even = even_steps(loader, module.exchange)
+    loaders = (even, even) if stage == "fit" else (even,)
+    trainer = make_trainer("lightning.pytorch", use_distributed_sampler=False)
+    with pytest.raises(ArgumentError, match="the ranks have 3 to 4 batches"):
+        getattr(trainer, stage)(module, *loaders)
 
 
 @pytest.mark.ranks(2)
