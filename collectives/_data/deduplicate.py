@@ -38,6 +38,9 @@ class RowSelection(NamedTuple):
         duplicate_ranks: The rank that each duplicate is on.
         first_ranks: For each duplicate, the rank that has the first row with the same id.
         positions: For each duplicate, where its id appears in the result.
+        pairs: Has shape ``(2, duplicates)``. The index of each duplicate and of its first row,
+            among the rows from all ranks.
+        counts: The number of rows on each rank.
     """
 
     is_first: Vector
@@ -46,6 +49,8 @@ class RowSelection(NamedTuple):
     duplicate_ranks: Vector
     first_ranks: Vector
     positions: Vector
+    pairs: Vector
+    counts: list[int]
 
 
 def select_rows(ids: Vector, counts: list[int], rank: int) -> RowSelection:
@@ -57,6 +62,7 @@ def select_rows(ids: Vector, counts: list[int], rank: int) -> RowSelection:
     positions = ids[firsts].searchsorted(ids[duplicates])
     ends = np.cumsum(counts)
     first_ranks = ends.searchsorted(firsts[positions], side="right")
+    pairs = np.stack([duplicates, firsts[positions]])
     # Duplicates aren't sent, so shift the remaining indices down to close the gaps.
     firsts -= duplicates.searchsorted(firsts)
     return RowSelection(
@@ -66,7 +72,37 @@ def select_rows(ids: Vector, counts: list[int], rank: int) -> RowSelection:
         duplicate_ranks=ends.searchsorted(duplicates, side="right"),
         first_ranks=first_ranks,
         positions=positions,
+        pairs=pairs,
+        counts=counts,
     )
+
+
+def find_padding(selection: RowSelection) -> Vector:
+    """Return whether each duplicate could be a sampler's padding.
+
+    A sampler pads by starting over, so a rank's last rows repeat some rank's first rows. If it adds
+    more than one row to a rank, as Accelerate does, all ranks end up with the same number of rows.
+    """
+    counts = selection.counts
+    is_repeated = np.zeros(sum(counts), dtype=bool)
+    if min(counts) == max(counts):
+        # If ranks are replicas, every id has duplicates, so look for the ids that have more.
+        copies = np.bincount(selection.positions, minlength=len(selection.order))
+        is_repeated[selection.pairs] = copies[selection.positions] > copies.min()
+    ranks = np.split(is_repeated, np.cumsum(counts))
+    at_start = np.concatenate([_mark_leading(rows) for rows in ranks])
+    at_end = np.concatenate([_mark_leading(rows[::-1])[::-1] for rows in ranks])
+    duplicates, firsts = selection.pairs
+    is_padding: Vector = at_end[duplicates] & at_start[firsts]
+    is_padding |= at_end[firsts] & at_start[duplicates]  # The padding may be on the lower rank.
+    return is_padding
+
+
+def _mark_leading(is_repeated: Vector) -> Vector:
+    """Mark the first row, and all rows before the first one that isn't repeated."""
+    is_leading = np.logical_and.accumulate(is_repeated)
+    is_leading[:1] = True
+    return is_leading
 
 
 def _find_first_occurrences(ids: Vector) -> Vector:

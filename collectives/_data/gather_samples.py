@@ -39,7 +39,7 @@ from .._utils.precision import cat
 from .._utils.reporting import rank_error
 from .._utils.values import format_arguments
 from .columns import NAME, Column, Columns, FieldSpec, SampleError, merge_specs, rebuild
-from .deduplicate import ID_PER_ROW_HINT, RowSelection, Vector, read_ids, select_rows
+from .deduplicate import ID_PER_ROW_HINT, RowSelection, Vector, find_padding, read_ids, select_rows
 from .loader_indices import PASS_IDS_HINT, SEE_IDS, describe_dataset, find_indices
 from .packing import pack, unpack
 from .row_equality import match_rows
@@ -174,17 +174,18 @@ def gather_samples(
         ArgumentError: If the order of ``loader``'s samples can't be determined, ``even_steps``
             dropped some of its batches, or the ranks' loaders have different samplers or dataset
             lengths. Raised on all ranks.
-        ArgumentError: If at least a third of all rows are duplicates, and the number of duplicates
-            that don't match their first row is at least the number of ranks. Raised on all ranks.
+        ArgumentError: If two rows with the same id differ, unless one could be a sampler's padding,
+            which repeats a rank's first rows at the end of a rank. Also if at least a third of all
+            rows are duplicates, and at least as many of them differ as there are ranks. Raised on
+            all ranks.
         ExchangeError: If communication fails, or if ``keep`` or ``dst`` differs across ranks.
 
     Warns:
-        UserWarning: If duplicates don't match their first row, but not enough of them to raise the
-            error above. They're dropped, since they may just be padding samples that went through a
-            stochastic model or were in a wider batch. To allow for TF32 and autocast, there's no
-            warning if float32 and 16-bit values would match with a ``tolerance`` of 0.05 (see
-            ``keep``). For example, the tensor ``[0.95, 0.05]`` matches ``[0.99, 0.01]``. Two whole
-            numbers still use the strict tolerance.
+        UserWarning: If padding rows don't match their first row, e.g. with a stochastic model.
+            They're dropped. To allow for TF32 and autocast, a few duplicates count as equal if
+            their float32 and 16-bit values would match with a ``tolerance`` of 0.05 (see ``keep``).
+            For example, the tensor ``[0.95, 0.05]`` matches ``[0.99, 0.01]``. Two whole numbers
+            still use the strict tolerance.
 
     Example:
         >>> def program(adapter):
@@ -479,14 +480,16 @@ def _report_differences(
     ``large_differences`` only has the mismatches that low precision can't explain.
     """
     count = exchange.all_reduce(len(differences))
-    # A few mismatches only get a warning, since padding samples can give different results with a
-    # stochastic model or a different batch width. Accelerate pads by up to one batch per rank,
-    # which is usually a small fraction of all rows.
+    # Accelerate pads by up to one batch per rank, which is usually a small fraction of all rows.
     duplicates_per_id = len(selection.duplicate_ids) / len(selection.order)
     is_error = count >= exchange.size and duplicates_per_id >= 0.5  # I.e. a third of all rows.
     if count > 0 and not is_error:
         # Padding samples are often in a smaller batch, where TF32 or autocast rounds differently.
         differences = large_differences
+        # Padding only gets a warning, since it can give different results with a stochastic model
+        # or a different batch width.
+        is_padding = find_padding(selection)
+        is_error = exchange.all_reduce(sum(not is_padding[index] for index in differences)) > 0
         count = exchange.all_reduce(len(differences))
     if count == 0:
         return
@@ -500,7 +503,8 @@ def _report_differences(
         f"rows with the same id differ (e.g. {example}), so keeping only the first row for each id"
         f" loses {count} of them",
         "Pass ids= that identify each sample in the full dataset, such as f'{video}/{clip}', and"
-        f" clear the outputs before each pass. {SEE_IDS}",
+        " clear the outputs before each pass. If these rows are the same sample, e.g. with a random"
+        f' model, pass keep="first". {SEE_IDS}',
     )
     if is_error:
         raise error

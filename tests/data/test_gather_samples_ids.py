@@ -225,15 +225,46 @@ def test_ids_that_stand_for_several_samples_raise(videos: list[str], convert: An
 
 
 @pytest.mark.parametrize("ids", [[[0, 1, 7], [3, 7, 4]], [range(500), range(500)]])
-def test_a_single_differing_row_warns(ids: list[Any]) -> None:
-    def program(exchange: Exchange) -> None:
+def test_a_single_differing_row_raises(ids: list[Any]) -> None:
+    @on_ranks(2)
+    def _(exchange: Exchange) -> None:
         own = torch.tensor(ids[exchange.rank])
-        result = gather_samples([{"y": own + (own == 7) * exchange.rank}], exchange, ids=own)
-        assert result["y"].tolist() == sorted({*ids[0], *ids[1]})
+        with pytest.raises(ArgumentError, match=r"id 7 in output\['y'\] on rank 1"):
+            gather_samples([{"y": own + (own == 7) * exchange.rank}], exchange, ids=own)
 
-    with pytest.warns(UserWarning, match=r"id 7 in output\['y'\] on rank 1") as caught:
-        on_ranks(2)(program)
-    assert len(caught) == 2
+
+@sizes
+@pytest.mark.parametrize("dst", [None, 0])
+@pytest.mark.parametrize("files", [(4, 11), (0, 11), (7, 19), (18, 19)])
+def test_two_files_with_the_same_name_raise(
+    size: int, files: tuple[int, int], dst: int | None
+) -> None:
+    paths = [Path(f"{index:02}/{index}.png") for index in range(20)]
+    paths[files[1]] = paths[files[1]].with_name(paths[files[0]].name)
+
+    @on_ranks(size)
+    def _(exchange: Exchange) -> None:
+        batches = torch.tensor(list(DistributedSampler(paths, size, exchange.rank, False))).split(4)  # type: ignore[arg-type]
+        own = [paths[index] for index in torch.cat(batches)]
+        with pytest.raises(ArgumentError, match=r"same id differ.*loses 1 of them"):
+            gather_samples(batches, exchange, ids=[path.name for path in own], dst=dst)
+        assert gather_samples(batches, exchange, ids=own).tolist() == list(range(20))
+
+
+@pytest.mark.parametrize(
+    ("size", "count", "rows"), [(2, 1, 1), (5, 2, 1), (3, 7, 1), (3, 7, 2), (5, 21, 3)]
+)
+def test_padding_under_a_random_model_is_dropped(size: int, count: int, rows: int) -> None:
+    def program(exchange: Exchange) -> None:
+        data: Any = range(count)
+        indices: list[int] = list(DistributedSampler(data, size, exchange.rank))
+        ids = [rows * index + row for index in indices for row in range(rows)]
+        outputs = [torch.tensor(ids).double() + exchange.rank / 8]
+        result = gather_samples(outputs, exchange, ids=ids)
+        assert result.floor().tolist() == list(range(rows * count))
+
+    with pytest.warns(UserWarning, match="same id differ"):
+        on_ranks(size)(program)
 
 
 def test_padding_of_a_loader_under_a_random_model_warns() -> None:
@@ -280,8 +311,9 @@ def test_differing_rows_raise_once_a_third_of_the_rows_are_duplicates() -> None:
     def gather(repeats: int) -> None:
         @on_ranks(2)
         def _(exchange: Exchange) -> None:
-            ids = list(range(repeats if exchange.rank else 20))
-            assert gather_samples([[exchange.rank] * len(ids)], exchange, ids=ids) == [0] * 20
+            ids = [*range(15, 30 - repeats), *range(repeats)] if exchange.rank else range(15)
+            result = gather_samples([[exchange.rank] * 15], exchange, ids=ids)
+            assert result == [0] * 15 + [1] * (15 - repeats)
 
     with pytest.warns(UserWarning, match="loses 9 of them"):
         gather(9)
@@ -367,14 +399,14 @@ def test_low_precision_does_not_excuse_integers_or_float64(rows: Tensor) -> None
         gather_one_duplicate(rows[:1], rows[1:])
 
 
-def test_the_warning_only_counts_the_rows_that_are_lost() -> None:
+def test_the_error_only_counts_the_rows_that_are_lost() -> None:
     def program(exchange: Exchange) -> None:
         rows = torch.full((9,), 0.5)
         if exchange.rank == 1:
             rows = torch.tensor([0.501, 0.501, 0.9])
         gather_samples([rows], exchange, ids=range(len(rows)))
 
-    with pytest.warns(UserWarning, match="id 2 in output on rank 1.* loses 1 of them"):
+    with pytest.raises(ArgumentError, match=r"id 2 in output on rank 1.* loses 1 of them"):
         on_ranks(2)(program)
 
 
