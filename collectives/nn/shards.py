@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING, cast
 
 import torch
@@ -25,7 +26,7 @@ def local_shard(parameter: Tensor) -> Tensor:
     The parameter gets the gradient of the **mean loss** across all ranks in its mesh. If you called
     ``parameter.to_local()`` directly, the gradient would be too large and the replicas would drift
     apart. If the parameter has ``Replicate()`` placements, the backward pass all-reduces along
-    those mesh dimensions, once per call.
+    those mesh dimensions, once per call. Double backward is supported.
 
     Call this in every forward pass, and use the result on **every rank**, even if the rank's batch
     or shard is empty. Otherwise, that rank won't get a gradient, and the other ranks will hang
@@ -70,6 +71,39 @@ def local_shard(parameter: Tensor) -> Tensor:
     grad_placements = [Partial() if x.is_replicate() else x for x in placements]
     local = sharded.redistribute(mesh, placements).to_local(grad_placements=grad_placements)
     if local.requires_grad and torch.is_grad_enabled():
+        # Dynamo can't trace these hooks, and compiled code doesn't support double backward.
+        if not torch.compiler.is_compiling():
+            local.register_hook(partial(_prepare_double_backward, sharded))
+            # Hook a separate view, since a gradient with respect to the result needs no correction.
+            local = local[...]
         size = mesh.size()
         local.register_hook(lambda grad: None if grad is None else grad / size)
     return local
+
+
+def _prepare_double_backward(parameter: DTensor, grad: Tensor | None) -> Tensor | None:
+    """Keep the next backward pass from dividing by the number of ranks twice.
+
+    A ``DTensor`` has the gradient of the mean loss, but a rank's plain tensors have the gradient of
+    the summed loss. Double backward goes from the ``DTensor`` gradient to the plain ``grad``, so it
+    has to multiply by the number of ranks there.
+    """
+    from torch.distributed.tensor import DTensor
+
+    mesh = parameter.device_mesh
+
+    def multiply(outer_grad: Tensor | None) -> Tensor | None:
+        if outer_grad is None:
+            return None
+        # Go through local_shard, so that a third derivative is also averaged across ranks.
+        shape, stride = parameter.shape, parameter.stride()
+        full = DTensor.from_local(
+            outer_grad, mesh, parameter.placements, shape=shape, stride=stride
+        )
+        return local_shard(full) * mesh.size()
+
+    if grad is None or not grad.requires_grad:
+        return grad
+    alias = grad[...]  # The caller may have asked for grad itself too.
+    alias.register_hook(multiply)
+    return alias
