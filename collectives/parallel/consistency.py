@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 import numbers
 import random
+import weakref
 import zlib
 from typing import TYPE_CHECKING, TypeVar
 
@@ -20,9 +21,12 @@ from ..errors import ExchangeError, ExchangeMismatch
 from ._core import (
     CallKey,
     checksum,
+    disable_dispatch_modes,
     format_arguments,
     gather_integers,
     group_along,
+    inside_backward,
+    is_capturing,
     leaves,
     rank_error,
     see_docs,
@@ -42,6 +46,14 @@ T = TypeVar("T")
 
 _SAMPLED_WEIGHTS = 8
 _VALUES_PER_WEIGHT = 256
+_VALUES_PER_OPERAND = 4096
+# Each rank may compute its own copy of a float operand, e.g. a teacher's output, and GPUs can round
+# differently. So we allow the copies to differ by this fraction of their largest value.
+_OPERAND_TOLERANCE = 0.05
+
+# Reading an accelerator tensor forces a device sync, so we only do it for these Exchanges, whose
+# converted model is in one of its first steps.
+warming_up: weakref.WeakSet[Exchange] = weakref.WeakSet()
 
 
 # ---- samples -------------------------------------------------------------------------------------
@@ -118,6 +130,45 @@ def sample_values(x: Tensor, count: int) -> Tensor:
     step = x.numel() // count
     odd_step = step | 1  # An even step could keep hitting the same column.
     return x.detach().flatten()[::odd_step]
+
+
+# ---- tensors that the model doesn't see ----------------------------------------------------------
+
+
+def can_inspect(x: Tensor, exchange: Exchange) -> bool:
+    """Return whether a check may read the values of ``x`` on the host."""
+    if x.is_meta or x.layout is not torch.strided or x.numel() == 0:
+        return False
+    return (x.is_cpu or exchange in warming_up) and not is_capturing()
+
+
+def check_same_operand(x: Tensor, exchange: Exchange, axes: Sequence[int]) -> None:
+    """Raise on all ranks along ``axes`` if a sample of the plain tensor ``x`` differs."""
+    if isinstance(x, torch.nn.Parameter) or inside_backward() or not can_inspect(x, exchange):
+        return
+    # Hide these operators from selective checkpointing, which would expect them when recomputing.
+    with disable_dispatch_modes(), torch.no_grad():
+        # Unlike sample_values, indexing doesn't allocate an expanded tensor at full size.
+        odd_step = x.numel() // _VALUES_PER_OPERAND | 1
+        positions = torch.arange(0, x.numel(), odd_step, device="cpu")
+        indices = torch.unravel_index(positions, (1, *x.shape))  # A scalar needs a dimension.
+        values = x[None][indices].cpu().real.float().nan_to_num()
+        extremes = torch.stack([values, -values])
+        for axis in axes:
+            extremes = exchange.all_reduce(extremes, "max", axis=axis)
+        spread = extremes.sum(0).max()
+        tolerance = _OPERAND_TOLERANCE * extremes.max() if x.is_floating_point() else 0
+        if spread <= tolerance:
+            return
+    raise rank_error(
+        exchange,
+        "ShardedTensor",
+        f"a plain {x.dtype} operand of shape {tuple(x.shape)} differs by up to {spread:.3g} across"
+        " the ranks that share the sharded tensor, so the result would mix their values",
+        "Give these ranks the same tensor. If it's random, sample it with a torch.Generator that"
+        f" has the same seed on all of them. {see_docs('errors.md#different-samples')}",
+        kind=ExchangeMismatch,
+    )
 
 
 # ---- weights -------------------------------------------------------------------------------------

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -10,6 +11,7 @@ from torch import nn
 
 from ..errors import ArgumentError, ContextError, TopologyError
 from ._core import disable_compile, endpoint_of, inline_or_skip
+from .consistency import warming_up
 
 if TYPE_CHECKING:
     from torch.utils.hooks import RemovableHandle
@@ -22,6 +24,8 @@ M = TypeVar("M", bound=nn.Module)
 
 # The attribute that stores a model's conversions. It's pickled and deep-copied with the model.
 _CONVERSIONS = "_parallel_conversions"
+# Checking values forces a device sync, so on accelerators most checks stop after this many calls.
+_CHECKED_CALLS = 3
 
 
 def remove_parallelism(model: M) -> M:
@@ -136,9 +140,11 @@ class Conversion:
         self.is_paused = False
         self._changes: list[Override | RemovableHandle] = []
         self._attachments: list[Attachment] = []
+        self._calls: Counter[tuple[str, bool]] = Counter()
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(state)
+        self._calls = Counter()  # A copy may run in another job, so it's checked again.
         for attachment in self._attachments:
             attachment.conversion = self
 
@@ -169,6 +175,14 @@ class Conversion:
         conversions.remove(self)
         if not conversions:
             del vars(self.model)[_CONVERSIONS]
+
+    def count_call(self, method: str, *, is_training: bool) -> None:
+        """Enable checks on accelerators for a method's first training and evaluation calls."""
+        self._calls[method, is_training] += 1
+        if self._calls[method, is_training] <= _CHECKED_CALLS:
+            warming_up.add(self.exchange)
+        else:
+            warming_up.discard(self.exchange)
 
     def is_active(self) -> bool:
         """Return whether calling the model right now would split the work across ranks."""

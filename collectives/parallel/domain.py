@@ -28,6 +28,7 @@ from .consistency import (
     share_random_state,
     share_random_state_in_replays,
     warm_up_sharing_in_replays,
+    warming_up,
 )
 from .conversion import Conversion
 from .distribute import shard_along, sorted_dims
@@ -42,10 +43,6 @@ if TYPE_CHECKING:
     from .axes import Dims
 
 M = TypeVar("M", bound=nn.Module)
-
-# Comparing batches forces a device sync, so on accelerators we only check the first few training
-# batches.
-_CHECKED_BATCHES = 3
 
 
 def domain_parallel(
@@ -128,7 +125,6 @@ class _ShardedMethod(Override):
         super().__init__(conversion.model, name)
         self.conversion = conversion
         self.dims = dims
-        self.training_batches = 0
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         if self.conversion.is_active():
@@ -175,9 +171,8 @@ class _ShardedMethod(Override):
         exchange = self.conversion.exchange
         axes = self.conversion.axes
         is_training = self.module.training or torch.is_grad_enabled()
-        if is_training:
-            self.training_batches += 1
-        if x.is_cpu or not is_training or self.training_batches <= _CHECKED_BATCHES:
+        self.conversion.count_call(self.name, is_training=is_training)
+        if x.is_cpu or not is_training or exchange in warming_up:
             self._compare_ranks(comparable_inputs(arguments, torch.device("cpu")))
         share_random_state(exchange, axes, x.device)
         may_be_captured_later = x.is_cuda and not endpoint_of(exchange).settings.verify

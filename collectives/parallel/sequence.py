@@ -111,6 +111,7 @@ class SequenceConversion(Conversion):
         if not self.was_called:
             check_fsdp_mesh(self.model, exchange, self._groups().axes, self.operation)
             self.was_called = True
+        self.count_call("forward", is_training=torch.is_grad_enabled())
 
         tensors = [*batch, sample_weights(self.model)]
         fingerprints = _copy_to_host([_fingerprint(x) for x in tensors])

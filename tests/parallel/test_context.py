@@ -171,6 +171,8 @@ def test_on_an_accelerator() -> None:
         results, gradient = run(job, model, tokens)
         torch.testing.assert_close(results[0].cpu(), expected[0])
         assert relative_error(exchange.all_reduce(gradient).cpu() / 3, expected_gradient) < 1e-4
+        for _ in range(2):  # The first three steps also compare plain operands.
+            job(model, tokens)[0].backward()
         with accelerator.host_syncs() as syncs:
             job(model, tokens)[0].backward()
         # One synchronization compares the batches, and one reads the mask of transformers.

@@ -165,7 +165,8 @@ class Stitcher(LightningModule):
         self.options: Any = {"dims": {dim: "ring"}, "check": check}
 
     def training_step(self, batch: Tensor) -> Tensor:
-        return from_local(batch, self.exchange, **self.options).sum() * self.weight
+        rows = batch + self.global_rank
+        return from_local(rows, self.exchange, **self.options).sum() * self.weight
 
     validation_step = test_step = predict_step = training_step
 

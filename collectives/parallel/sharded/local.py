@@ -33,6 +33,7 @@ from .._core import (
     rank_error,
     transforms_active,
 )
+from ..consistency import check_same_operand
 from .dispatch import require
 from .gather_debug import report_gather
 from .layout import Layout
@@ -90,6 +91,7 @@ def localize(x: Tensor, layout: Layout) -> Tensor:
 
     ``x`` can be any tensor. A plain tensor is sliced, and a tensor with a different layout is
     redistributed. If ``x`` is broadcast along a sharded dimension, every rank gets its only row.
+    All ranks must make this call, because a plain tensor is compared across them.
     """
     own_layout = layout.matching(x.shape)
     summed_axes: tuple[int, ...] = ()
@@ -103,6 +105,8 @@ def localize(x: Tensor, layout: Layout) -> Tensor:
             )
         summed_axes = broadcast.axes
     _report_if_gathered(x, own_layout)
+    if layout.splits and not isinstance(x, ShardedTensor):
+        check_same_operand(x, layout.exchange, layout.axes)
     return _localize(x, own_layout, summed_axes)
 
 

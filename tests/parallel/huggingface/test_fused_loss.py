@@ -623,7 +623,8 @@ def test_no_further_synchronization_on_an_accelerator() -> None:
         model = small_model(model_type)
         expected, _ = loss_and_gradient(model, BATCH)
         context_parallel(model.to(device), exchange, fused_loss=True)
-        loss_and_gradient(model, batch)
+        for _ in range(3):  # The first three steps also compare plain operands.
+            loss_and_gradient(model, batch)
         with accelerator.host_syncs() as syncs:
             loss, _ = loss_and_gradient(model, batch)
         # As without the fused loss, the batches are compared and the mask is read.

@@ -248,7 +248,8 @@ def test_a_step_synchronizes_with_the_host_only_before_the_first_layer() -> None
     for kind, expected in (("padded", 2), ("packed", 3)):
         batch = {name: x.to(device) for name, x in make_batch(kind).items()}
         for module in (model, without_layers):
-            module(**batch).loss.backward()
+            for _ in range(3):  # The first three steps also compare plain operands.
+                module(**batch).loss.backward()
             with accelerator.host_syncs() as syncs:
                 module(**batch).loss.backward()
             assert len(syncs) == expected, syncs

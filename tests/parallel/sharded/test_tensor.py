@@ -180,8 +180,8 @@ def inference_mode_uses_the_eager_kernels(split: Function) -> Any:
 @job
 def random_numbers(split: Function) -> Any:
     x = split()
-    torch.manual_seed(0)  # Simulated ranks share the generator, but nothing below communicates.
-    return torch.randn_like(x), x.clone().uniform_(), F.dropout2d(x), torch.rand(3)
+    torch.manual_seed(0)  # Simulated ranks share the generator, and only dropout2d communicates.
+    return torch.randn_like(x), x.clone().uniform_(), torch.rand(3), F.dropout2d(x)
 
 
 @job

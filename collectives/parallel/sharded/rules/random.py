@@ -71,7 +71,7 @@ def _fill_randomly(func: Operator, x: Tensor, *args: object, **kwargs: object) -
     require(not has_sharded_parameter, "a distribution whose parameters are not sharded")
 
     template = torch.empty_strided(x.shape, x.stride(), dtype=x.dtype, device=x.device)
-    values = func(template, *args, **kwargs)
+    values = relayout(func(template, *args, **kwargs), layout)
     if internals.written_arguments(func, (x, *args), kwargs):
         return x.copy_(values)
-    return relayout(values, layout).clone()  # Clone so that the other ranks' rows can be freed.
+    return values.clone()  # Clone so that the other ranks' rows can be freed.

@@ -1,0 +1,171 @@
+"""Tests for tensors that a converted model never sees: loss operands and from_local's shards."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+import pytest
+import torch
+import torch.nn.functional as F  # noqa: N812 - the conventional alias
+from torch import Tensor, nn
+from torch.utils.checkpoint import checkpoint, create_selective_checkpoint_contexts
+
+from adapters.raw_ddp import RawDDPAdapter
+from collectives import Adapter, Exchange, Mesh, Ring
+from collectives.errors import ArgumentError, ExchangeMismatch
+from collectives.parallel import context_parallel, domain_parallel, from_local, full_tensor, shard
+from collectives.testing import simulate
+from tests.support import accelerator
+from tests.support.sharded import noise
+
+FIELD = noise(2, 3, 7, 8)
+DIMS = {2: "ring"}
+LOSSES: dict[str, Callable[[Tensor, Tensor], Tensor]] = {
+    "product": lambda y, mask: (y * mask).square().mean(),
+    "index": lambda y, mask: y[mask].mean(),
+    "fill": lambda y, mask: y.masked_fill(mask, 0).sum(),
+    "in place": lambda y, mask: y.clone().mul_(mask).sum(),
+    "target": lambda y, mask: F.mse_loss(y, mask.double()),
+    "labels": lambda y, mask: F.cross_entropy(y, mask[:, 0].long()),
+    "broadcast": lambda y, mask: (y * mask[:, :, :1]).sum(),
+    "matmul": lambda y, mask: (y.mT @ mask.double()).sum(),
+}
+
+
+def random_mask(seed: int) -> Tensor:
+    return torch.rand(FIELD.shape, generator=torch.Generator().manual_seed(seed)) < 0.5
+
+
+def convert(exchange: Exchange) -> nn.Module:
+    return domain_parallel(nn.Tanh(), exchange, dims=DIMS)
+
+
+# ---- plain operands ------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("name", LOSSES)
+def test_a_mask_that_differs_raises_and_a_shared_seed_fixes_it(name: str) -> None:
+    def evaluate(model: nn.Module, mask: Tensor) -> list[Tensor]:
+        x = FIELD.clone().requires_grad_()
+        loss = LOSSES[name](model(x), mask)
+        return [loss, *torch.autograd.grad(loss, x)]
+
+    def program(adapter: Adapter) -> list[Tensor]:
+        model = convert(Exchange(Ring, adapter))
+        for _ in range(4):  # On the CPU, the check continues after the first steps.
+            evaluate(model, random_mask(0))
+        with pytest.raises(ExchangeMismatch, match=r"operand .* differs by up to 1 .* same seed"):
+            evaluate(model, random_mask(adapter.rank // 2))
+        return evaluate(model, random_mask(0))
+
+    torch.testing.assert_close(simulate(3, program), [evaluate(nn.Tanh(), random_mask(0))] * 3)
+
+
+def test_operands_may_differ_by_rounding_and_across_replicas() -> None:
+    def program(adapter: Adapter) -> None:
+        exchange = Exchange(Mesh((2, 2), axes=("data", "y")), adapter)
+        replica, position = divmod(exchange.rank, 2)
+        y = shard(FIELD, exchange, {2: "y"})
+        target = FIELD.flip(replica)
+        rounded = target.bfloat16().double() if position else target
+        expected = F.mse_loss(FIELD, target)
+        torch.testing.assert_close(F.mse_loss(y, rounded), expected, rtol=0.01, atol=0)
+        for special in torch.nan, torch.inf, -torch.inf:
+            bias = target.masked_fill(random_mask(0), special)
+            torch.testing.assert_close(full_tensor(y + bias), FIELD + bias, equal_nan=True)
+
+    simulate(4, program)
+
+
+def test_selective_checkpointing_does_not_see_the_comparison() -> None:
+    loss = partial(LOSSES["index"], mask=random_mask(0))
+    contexts = partial(create_selective_checkpoint_contexts, [torch.ops.aten.index.Tensor])
+    full = FIELD.clone().requires_grad_()
+    loss(full).backward()
+
+    def program(adapter: Adapter) -> Tensor | None:
+        x = FIELD.clone().requires_grad_()
+        y = shard(x, Exchange(Ring, adapter), DIMS)
+        checkpoint(loss, y, use_reentrant=False, context_fn=contexts).backward()
+        return x.grad
+
+    torch.testing.assert_close(simulate(2, program), [full.grad] * 2)
+
+
+def test_labels_that_differ_raise_under_context_parallel() -> None:
+    embedding = nn.Embedding(5, 5).requires_grad_(False)
+
+    def program(adapter: Adapter) -> None:
+        model = nn.Sequential(nn.Embedding.from_pretrained(embedding.weight))
+        context_parallel(model, Exchange(Ring, adapter), embedding=model[0])
+        tokens = torch.arange(5)[None]
+        with pytest.raises(ExchangeMismatch, match=r"plain torch\.int64 operand"):
+            F.cross_entropy(model(tokens)[0], tokens[0].roll(adapter.rank))
+
+    simulate(2, program)
+
+
+# ---- repeated noise ------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("rows", [(4, 4, 4), (5, 0, 2)], ids=str)
+@pytest.mark.ranks(3)
+def test_noise_from_synced_generators_raises(rank: int, rows: tuple[int, ...]) -> None:
+    exchange = Exchange(Ring, RawDDPAdapter())
+    shape = (2, 3, rows[rank], 8)
+    torch.manual_seed(rank)
+    x = from_local(torch.randn(shape), exchange, DIMS)
+    y = convert(exchange)(x)
+    with pytest.raises(ArgumentError, match="start with the same values"):
+        from_local(torch.randn(shape), exchange, DIMS)
+
+    # The first fix gives exactly the noise of a single process.
+    torch.manual_seed(0)
+    actual = full_tensor(torch.randn_like(y))
+    torch.manual_seed(0)
+    assert actual.equal(torch.randn(y.shape))
+
+    # The second fix gives every shard its own noise.
+    generator = torch.Generator().manual_seed(rank)
+    x = from_local(torch.randn(shape, generator=generator), exchange, DIMS)
+    assert len(full_tensor(x).unique()) == x.numel()
+
+
+@pytest.mark.ranks(2)
+def test_filling_a_sharded_tensor_does_not_need_synced_generators(rank: int) -> None:
+    torch.manual_seed(rank)
+    x = from_local(torch.zeros_like(FIELD), Exchange(Ring, RawDDPAdapter()), DIMS)
+    assert len(full_tensor(x.normal_()).unique()) == x.numel()
+
+
+def test_shards_that_are_meant_to_repeat_are_accepted() -> None:
+    coordinate = torch.linspace(0, 1, 8).expand(FIELD.shape)
+    counter = torch.arange(FIELD.numel()).view(FIELD.shape)
+
+    def program(adapter: Adapter) -> None:
+        exchange = Exchange(Ring, adapter)
+        for tile in torch.zeros_like(FIELD), coordinate, counter, counter.float():
+            assert full_tensor(from_local(tile, exchange, DIMS)).equal(tile.repeat(1, 1, 3, 1))
+        periodic = from_local(FIELD, exchange, DIMS, check=False)
+        assert full_tensor(periodic).equal(FIELD.repeat(1, 1, 3, 1))
+
+    simulate(3, program)
+
+
+@accelerator.ranks(2)
+def test_accelerators_are_checked_in_the_first_steps_only(rank: int) -> None:
+    exchange = Exchange(Ring, RawDDPAdapter())
+    model = convert(exchange)
+    x = FIELD.to(exchange.device)
+    mask = random_mask(0).to(exchange.device)
+    y = model(x)
+    with pytest.raises(ExchangeMismatch, match="operand"):
+        y * random_mask(rank).to(exchange.device)
+    with pytest.raises(ArgumentError, match="start with the same values"):
+        from_local(torch.randn_like(x), exchange, DIMS)
+    for step in range(1, 5):
+        with accelerator.host_syncs() as syncs:
+            (model(x) * mask).sum()
+            from_local(x + rank, exchange, DIMS)
+        assert bool(syncs) == (step < 3)
