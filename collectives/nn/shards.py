@@ -26,7 +26,8 @@ def local_shard(parameter: Tensor) -> Tensor:
     The parameter gets the gradient of the **mean loss** across all ranks in its mesh. If you called
     ``parameter.to_local()`` directly, the gradient would be too large and the replicas would drift
     apart. If the parameter has ``Replicate()`` placements, the backward pass all-reduces along
-    those mesh dimensions, once per call. Double backward is supported.
+    those mesh dimensions, once per call. For double backward, e.g. an inner step of MAML, take
+    gradients with respect to the ``DTensor``.
 
     Call this in every forward pass, and use the result on **every rank**, even if the rank's batch
     or shard is empty. Otherwise, that rank won't get a gradient, and the other ranks will hang
@@ -104,6 +105,6 @@ def _prepare_double_backward(parameter: DTensor, grad: Tensor | None) -> Tensor 
 
     if grad is None or not grad.requires_grad:
         return grad
-    alias = grad[...]  # The caller may have asked for grad itself too.
+    alias = grad[...]  # Other autograd nodes may use grad too.
     alias.register_hook(multiply)
     return alias
