@@ -79,10 +79,12 @@ def test_operands_may_differ_by_rounding_and_across_replicas() -> None:
 
 
 def test_selective_checkpointing_does_not_see_the_comparison() -> None:
-    loss = partial(LOSSES["index"], mask=random_mask(0))
+    def loss(y: Tensor) -> Tensor:
+        return y[random_mask(0)].mean()
+
     contexts = partial(create_selective_checkpoint_contexts, [torch.ops.aten.index.Tensor])
     full = FIELD.clone().requires_grad_()
-    loss(full).backward()
+    (expected,) = torch.autograd.grad(loss(full), full)
 
     def program(adapter: Adapter) -> Tensor | None:
         x = FIELD.clone().requires_grad_()
@@ -90,7 +92,7 @@ def test_selective_checkpointing_does_not_see_the_comparison() -> None:
         checkpoint(loss, y, use_reentrant=False, context_fn=contexts).backward()
         return x.grad
 
-    torch.testing.assert_close(simulate(2, program), [full.grad] * 2)
+    torch.testing.assert_close(simulate(2, program), [expected] * 2)
 
 
 def test_labels_that_differ_raise_under_context_parallel() -> None:
