@@ -3,8 +3,9 @@
 The ``neighbour_exchange*`` functions have the same names and signatures as the helpers in
 open_clip's SigLIP loss. Unlike the originals, they don't mix up left and right with two ranks, they
 work on a single rank even with gloo, and they raise an error if the ranks' calls don't match. As in
-open_clip, only the ``_with_grad`` variants are differentiable. Their gradients follow the same
-rules as ``collectives.functional``::
+open_clip, only the ``_with_grad`` variants are differentiable. The others raise an error where the
+originals would silently drop a gradient. Gradients follow the same rules as in
+``collectives.functional``::
 
     from collectives.compat import neighbour_exchange_bidir_with_grad
 
@@ -16,7 +17,6 @@ A single process without a process group can exchange with itself as rank 0.
 
 from __future__ import annotations
 
-import warnings
 from typing import TYPE_CHECKING, cast
 
 import torch
@@ -27,7 +27,7 @@ from ._group_exchanges import find_exchange
 from ._operations.pytrees.send import send_trees
 from ._protocol.plan import Plan, Transfer
 from ._utils.compiler import specialize
-from ._utils.reporting import at_rank, rank_error
+from ._utils.reporting import rank_error
 
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup
@@ -47,8 +47,8 @@ def neighbour_exchange(
 ) -> Tensor:
     """Send ``tensor`` to ``to_rank`` and return the tensor received from ``from_rank``.
 
-    This function isn't differentiable, and you'll get a warning if a gradient is lost as a result.
-    Use :func:`neighbour_exchange_with_grad` if you need gradients.
+    This function isn't differentiable, so it raises an error instead of dropping a gradient. Use
+    :func:`neighbour_exchange_with_grad` if you need gradients.
 
     Args:
         from_rank: The global rank to receive from.
@@ -57,10 +57,11 @@ def neighbour_exchange(
         group: A process group that contains both ranks, or ``None`` for the default group.
 
     Raises:
-        ArgumentError: A rank is not a member of the group.
+        ArgumentError: A rank is not a member of the group, or a tensor requires grad and grad mode
+            is enabled.
         ExchangeError: The communication failed.
     """
-    _warn_if_detaching("neighbour_exchange", "neighbour_exchange_with_grad", group, tensor)
+    _reject_lost_gradient("neighbour_exchange", group, tensor)
     with torch.no_grad():
         return neighbour_exchange_with_grad(from_rank, to_rank, tensor, group)
 
@@ -92,15 +93,15 @@ def neighbour_exchange_bidir(
     ``tensor_to_right``. The neighbors must be consistent: each rank must be the ``right_rank`` of
     its ``left_rank``.
 
-    This function isn't differentiable, and you'll get a warning if a gradient is lost as a result.
-    Use :func:`neighbour_exchange_bidir_with_grad` if you need gradients.
+    This function isn't differentiable, so it raises an error instead of dropping a gradient. Use
+    :func:`neighbour_exchange_bidir_with_grad` if you need gradients.
 
     Raises:
-        ArgumentError: A rank is not a member of the group.
+        ArgumentError: A rank is not a member of the group, or a tensor requires grad and grad mode
+            is enabled.
         ExchangeError: The communication failed.
     """
-    name = "neighbour_exchange_bidir"
-    _warn_if_detaching(name, f"{name}_with_grad", group, tensor_to_left, tensor_to_right)
+    _reject_lost_gradient("neighbour_exchange_bidir", group, tensor_to_left, tensor_to_right)
     with torch.no_grad():
         return neighbour_exchange_bidir_with_grad(
             left_rank, right_rank, tensor_to_left, tensor_to_right, group
@@ -129,19 +130,15 @@ def neighbour_exchange_bidir_with_grad(
 # ---- helpers -------------------------------------------------------------------------------------
 
 
-def _warn_if_detaching(
-    operation: str, alternative: str, group: ProcessGroup | None, *tensors: Tensor
-) -> None:
-    """Warn if a tensor that requires grad is passed to a non-differentiable function."""
-    if torch.compiler.is_compiling():  # Calling warnings.warn would cause a graph break.
-        return
+def _reject_lost_gradient(operation: str, group: ProcessGroup | None, *tensors: Tensor) -> None:
+    """Raise if a tensor that requires grad is passed to a non-differentiable function."""
     if torch.is_grad_enabled() and any(x.requires_grad for x in tensors):
-        exchange = find_exchange(group, *tensors)
-        warnings.warn(
-            f"{operation} is not differentiable, but it was given a tensor that requires grad"
-            f" {at_rank(exchange)}. The tensor won't get a gradient from the rank that receives"
-            f" it. Use {alternative} instead. If you don't need its gradient, detach the tensor.",
-            stacklevel=3,
+        raise rank_error(
+            find_exchange(group, *tensors),
+            operation,
+            "this function isn't differentiable, but it got a tensor that requires grad",
+            f"To get the receiving rank's gradient, use {operation}_with_grad. To drop that"
+            " gradient, as open_clip's function does, detach the tensor.",
         )
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import weakref
 from collections.abc import Callable
+from typing import Any
 
 import pytest
 import torch
@@ -61,14 +62,40 @@ def test_destroyed_group_is_not_kept_alive(rank: int) -> None:
         ("bidir_with_grad", lambda x: compat.neighbour_exchange_bidir(0, 0, x.detach(), x)),
     ],
 )
-def test_dropping_a_gradient_warns(hint: str, call: Callable[[Tensor], object]) -> None:
+def test_dropping_a_gradient_raises(hint: str, call: Callable[[Tensor], object]) -> None:
     x = torch.ones(2, requires_grad=True)
-    with pytest.warns(UserWarning, match=rf"rank 0 of 1.*{hint}") as caught:
+    with pytest.raises(ArgumentError, match=rf"rank 0 of 1.*{hint}.* detach the tensor"):
         call(x)
-    assert [warning.filename for warning in caught] == [__file__]
     call(x.detach())
     with torch.no_grad():  # The forward of an autograd.Function also runs in this mode.
         call(x)
+
+
+@pytest.mark.slow
+def test_dropping_a_gradient_raises_in_compiled_code() -> None:
+    step = torch.compile(lambda x: compat.neighbour_exchange(0, 0, 2 * x), backend="aot_eager")
+    assert step(torch.ones(1)) == 2
+    with pytest.raises(ArgumentError, match="neighbour_exchange_with_grad"):
+        step(torch.ones(1, requires_grad=True))
+
+
+@pytest.mark.ranks(3)
+def test_open_clips_autograd_function_still_works(rank: int) -> None:
+    left, right = (rank - 1) % 3, (rank + 1) % 3
+
+    class NeighbourExchange(torch.autograd.Function):
+        @staticmethod
+        def forward(_: Any, x: Tensor) -> Tensor:
+            return compat.neighbour_exchange(left, right, x)
+
+        @staticmethod
+        def backward(_: Any, gradient: Tensor) -> Tensor:
+            return compat.neighbour_exchange(right, left, gradient)
+
+    x = torch.tensor(float(rank), requires_grad=True)
+    received = NeighbourExchange.apply(x)  # type: ignore[no-untyped-call]
+    (rank * received).backward()
+    assert (received, x.grad) == (left, right)
 
 
 @pytest.mark.ranks(4)
