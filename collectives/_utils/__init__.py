@@ -1,6 +1,7 @@
 """Provides helpers that any layer of the library can import.
 
 ``autograd_graph``   walks autograd graphs and prevents stack overflows when they're freed
+``bytecode``         reads what a caller does with a call's arguments and result
 ``call_site``        locates the user code that called the library
 ``capture``          supports code that runs during CUDA graph capture
 ``compiler``         controls how ``torch.compile`` treats a function
@@ -13,5 +14,6 @@
 ``reporting``        formats error messages and tables
 ``torch_internals``  wraps the private PyTorch APIs that the core library uses
 ``tracebacks``       removes this library's frames from tracebacks
+``unused_results``   rejects a call whose result is thrown away
 ``values``           normalizes arguments so that they can be compared across ranks
 """

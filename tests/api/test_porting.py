@@ -1,15 +1,14 @@
 """A call ported from ``torch.distributed``, NumPy or JAX is either right or reported.
 
-``test_hints.py`` follows the hints in these errors and warnings.
+``test_hints.py`` follows the hints in these errors.
 """
 
 from __future__ import annotations
 
-import linecache
-import warnings
 from collections.abc import Callable
-from pathlib import Path
-from types import CodeType, SimpleNamespace
+from functools import partial
+from textwrap import indent
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -17,6 +16,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from torch import Tensor
+from torch.distributed.device_mesh import init_device_mesh
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Mesh, Ring, distributed_sampler, functional
@@ -25,48 +25,35 @@ from collectives.nn import ClipLoss, global_mean
 from collectives.testing import simulate
 from tests.support.mismatches import TABLE
 
-SCRIPT = "train.py"
-MODULE = "step.py"
+UNUSED = "the result is unused"
 
 
-def load(source: str, filename: str = SCRIPT, mode: str = "exec") -> CodeType:
-    """Compile ``source`` and register its lines, as a notebook does for a cell."""
-    linecache.cache[filename] = (len(source), None, source.splitlines(keepends=True), filename)
-    return compile(source, filename, mode)
+def names_for(adapter: Adapter) -> dict[str, Any]:
+    """Return the variables that this file's programs can use."""
+    ring = Exchange(Ring, adapter)
+    x = torch.ones(ring.size)
+    names: dict[str, Any] = {"__name__": "train", "ring": ring, "x": x}
+    names["state"] = SimpleNamespace(x=x)
+    names |= {"torch": torch, "dist": dist, "functional": functional, "partial": partial}
+    names |= {"all_reduce": functional.all_reduce, "global_mean": global_mean}
+    names["line"] = Exchange(Ring(ring.size, periodic=False), adapter)
+    return names
 
 
-def warnings_from(source: str, size: int = 3) -> list[warnings.WarningMessage]:
-    """Run ``source`` twice on every rank, both as a script and as the body of a function."""
-    body = "".join(f" {line}\n" for line in source.splitlines())
-    script = load(f"\n{source}\npass")
-    function = load(f"def step(ring, x):\n{body}", MODULE)
+def as_script_and_function(source: str) -> list[str]:
+    return [f"\n{source}", f"def step(ring, x):\n{indent(source, ' ')}\nstep(ring, x)"]
+
+
+def run(source: str, size: int = 3) -> None:
+    """Run ``source`` twice on every rank. There's no source file."""
+    code = compile(source, "train.py", "exec")
 
     def program(adapter: Adapter) -> None:
-        ring = Exchange(Ring, adapter)
-        x = torch.ones(size)
-        names: dict[str, Any] = {"__name__": "train", "ring": ring, "x": x}
-        names["state"] = SimpleNamespace(x=x)
-        names |= {"torch": torch, "dist": dist, "functional": functional}
-        names |= {"all_reduce": functional.all_reduce, "global_mean": global_mean}
-        names["line"] = Exchange(Ring(size, periodic=False), adapter)
-        exec(function, names)
+        names = names_for(adapter)
         for _ in range(2):
-            exec(script, names)
-            names["step"](ring, x)
+            exec(code, names)
 
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        simulate(size, program)
-    return caught
-
-
-def check_warns_at_last_line(source: str, text: str) -> None:
-    caught = warnings_from(source)
-    last_line = source.count("\n") + 2
-    # The script and the function each warn once.
-    places = sorted((each.filename, each.lineno) for each in caught)
-    assert places == [(MODULE, last_line), (SCRIPT, last_line)]
-    assert all(text in str(each.message) for each in caught)
+    simulate(size, program)
 
 
 # ---- unused results ------------------------------------------------------------------------------
@@ -95,6 +82,15 @@ def check_warns_at_last_line(source: str, text: str) -> None:
         "for each in [x, x]:\n    ring.all_reduce(each)",
         "with torch.no_grad():\n    ring.all_reduce(x)",
         "all_reduce(x)",
+        "total = ring.all_reduce\ntotal(x)",
+        "partial(functional.all_reduce, op='max')(x)",
+        "[ring.all_reduce(each) for each in [x, x]]",
+        "[[ring.all_reduce(each) for each in row if ring.size] for row in [[x]]]",
+        "list(map(ring.all_reduce, [x]))",
+        "ring.size > 1 and ring.all_reduce(x)",
+        "ring.all_reduce(y := torch.zeros(1))",
+        "y = torch.zeros(1); ring.all_reduce(y)",
+        "ring.all_reduce(x, async_op=True)",
         "functional.all_reduce(x, group=dict().get('dp'))",
         "functional.all_reduce(x, same_loss=True)",
         "ring.broadcast(x, 0)",
@@ -109,8 +105,11 @@ def check_warns_at_last_line(source: str, text: str) -> None:
         "works = [ring.shift(x, async_op=True)]\nfor work in works:\n    work.wait()",
     ],
 )
-def test_unused_result_warns_once_at_its_line(source: str) -> None:
-    check_warns_at_last_line(source, "the result is unused")
+def test_unused_result_raises_and_names_its_line(source: str) -> None:
+    last_line = source.count("\n") + 2
+    for script in as_script_and_function(source):
+        with pytest.raises(ArgumentError, match=rf"{UNUSED} at train.py:{last_line} \(rank"):
+            run(script)
 
 
 @pytest.mark.parametrize(
@@ -128,7 +127,13 @@ def test_unused_result_warns_once_at_its_line(source: str) -> None:
         "ring.all_reduce(0)",
         "ring.all_reduce([torch.ones(1) * ring.rank])",
         "ring.all_reduce(torch.FloatTensor([0]))",
-        "zeros = torch.zeros\nring.all_reduce(zeros(1).view(1))",
+        "ring.all_reduce(\n    torch.zeros(1, device='cpu' if ring.size else 'meta'),\n)",
+        "work = ring.all_reduce(torch.zeros(1), async_op=True)\nwork.wait()",
+        "_ = [ring.all_reduce(each) for each in [x, x]]",
+        "[each.copy_(ring.all_reduce(each)) for each in [x, x]]",
+        "{}.update(zip('a', map(ring.all_reduce, [x])))",
+        "def all_reduce(x):\n    x.copy_(ring.all_reduce(x))\nall_reduce(x)",
+        "ring.gossip_(torch.nn.Linear(1, 1))",
         "work = ring.all_reduce(0, async_op=True)\nwork.wait()",
         "ring.all_reduce(0, async_op=True).wait()",
         "work = line.exchange(to_left=None, to_right=x, async_op=True)\n"
@@ -143,75 +148,110 @@ def test_unused_result_warns_once_at_its_line(source: str) -> None:
         "out = torch.empty(5)\nring.halo_exchange(x, {0: 'ring'}, mode='circular', out=out)",
     ],
 )
-def test_no_warning_if_no_result_is_lost(source: str) -> None:
-    assert warnings_from(source) == []
+def test_no_error_if_no_result_is_lost(source: str) -> None:
+    for script in as_script_and_function(source):
+        run(script)
 
 
-def single_process_names() -> dict[str, Any]:
-    ring = Exchange(Ring, RawDDPAdapter(device="cpu"))
-    return {"__name__": "project.train", "ring": ring, "x": torch.ones(1)}
-
-
-def test_no_warning_if_a_notebook_displays_the_result(capsys: pytest.CaptureFixture[str]) -> None:
-    exec(load("ring.all_reduce(x)\n", mode="single"), single_process_names())
+def test_no_error_if_a_notebook_displays_the_result(capsys: pytest.CaptureFixture[str]) -> None:
+    names = names_for(RawDDPAdapter(device="cpu"))
+    exec(compile("ring.all_reduce(x)\n", "<cell>", "single"), names)
     assert capsys.readouterr().out == "tensor([1.])\n"
-
-
-def test_no_warning_after_a_fixed_module_is_reloaded(tmp_path: Path) -> None:
-    path = tmp_path / "step.py"
-
-    def run(source: str) -> None:
-        path.write_text(source)
-        exec(compile(source, path, "exec"), single_process_names())
-
-    with pytest.warns(UserWarning, match="the result is unused"):
-        run("ring.all_reduce(x)\npass")
-    run("x = ring.all_reduce(x)\npass")  # The tests turn warnings into errors.
-
-
-def test_no_warning_without_the_source() -> None:
-    exec(compile("ring.all_reduce(x)\npass", "<string>", "exec"), single_process_names())
-
-
-@pytest.mark.parametrize("source", ["ring.all_reduce(x)\npass", "y = ring.all_to_all([x, x])"])
-@pytest.mark.parametrize(("module", "count"), [(r"project\.train", 0), (r"project\.other", 1)])
-def test_warnings_can_be_filtered_by_module(source: str, module: str, count: int) -> None:
-    code = load(source)
-
-    def program(adapter: Adapter) -> None:
-        names = {"__name__": "project.train", "ring": Exchange(Ring, adapter), "x": torch.ones(2)}
-        exec(code, names)
-
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        warnings.filterwarnings("ignore", module=module)
-        simulate(2, program)
-    assert len(caught) == count
+    assert eval("ring.all_reduce(x)", names) == 1
 
 
 @pytest.mark.parametrize(
     "source", ["ring.permute(x, [(2, 3)])", "ring.permute(x, [(2, 3)], async_op=True).wait()"]
 )
-def test_any_destination_warns(source: str) -> None:
-    assert len(warnings_from(source, size=6)) == 2
+def test_any_destination_raises(source: str) -> None:
+    with pytest.raises(ArgumentError, match=rf"{UNUSED} .*rank 3 of 6"):
+        run(source, size=6)
+
+
+@pytest.mark.ranks(3)
+def test_every_repeat_raises_before_sending(rank: int) -> None:
+    ring = Exchange(Ring, RawDDPAdapter())
+    x = torch.tensor(rank + 1.0)
+    for _ in range(20 * rank):  # If a call sent anything, the ranks would get out of sync.
+        with pytest.raises(ArgumentError, match=rf"{UNUSED} .*rank {rank} of 3"):
+            ring.all_reduce(x)
+    assert x.copy_(ring.all_reduce(x)) == 6
+
+
+def test_result_is_still_available_after_a_rejected_wait() -> None:
+    def program(adapter: Adapter) -> float:
+        x = torch.tensor(adapter.rank + 1.0)
+        work = Exchange(Ring, adapter).all_reduce(x, async_op=True)
+        for _ in range(2):
+            with pytest.raises(ArgumentError, match=UNUSED):
+                work.wait()
+        return work.wait().item()
+
+    assert simulate(3, program) == [6] * 3
+
+
+def compiled_step(source: str, *, fullgraph: bool = False) -> Callable[[], Tensor]:
+    """Compile a function that runs ``source`` and returns ``x``."""
+    torch.compiler.reset()
+    names = names_for(RawDDPAdapter())
+    exec(compile(f"def step(x):\n{indent(source, ' ')}\n return x", "train.py", "exec"), names)
+    step = torch.compile(names["step"], backend="aot_eager", fullgraph=fullgraph)
+    return lambda: step(torch.ones(2))
+
+
+BREAK = "torch._dynamo.graph_break()"
 
 
 @pytest.mark.parametrize(
-    "source",
+    ("source", "fullgraph"),
     [
-        "ring.all_reduce(x)",
-        "ring.shift(x, async_op=True).wait()",
-        "ring.permute(x, [(0, 1), (1, 2), (2, 3), (3, 4), (4, 0)])",
+        ("ring.all_reduce(x)", True),
+        ("ring.all_reduce(x)", False),
+        ("y = ring.all_reduce(x)\nif y is not None:\n    functional.all_reduce(x)", True),
+        ("functional.all_reduce(x, same_loss=True)", True),
+        ("total = ring.all_reduce\ntotal(x)", True),
+        ("[ring.all_reduce(each) for each in [x, x]]", True),
+        ("ring.permute(x, [(0, 1), (1, 0)])", True),
+        ("ring.halo_exchange(x, {0: 'ring'}, mode='circular')", True),
+        ("ring.broadcast(x, 1 - ring.rank)", False),
+        ("work = ring.all_reduce(x, async_op=True)\nwork.wait()", False),
+        (f"{BREAK}\nring.all_reduce(x)", False),
+        (f"for each in [x, x]:\n    {BREAK}\n    ring.all_reduce(each)", False),
     ],
 )
 @pytest.mark.slow
-@pytest.mark.ranks(5)
-def test_only_a_few_ranks_warn(rank: int, source: str) -> None:
-    names = {"__name__": "train", "ring": Exchange(Ring, RawDDPAdapter()), "x": torch.ones(1)}
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        exec(load(f"{source}\npass"), names)
-    assert len(caught) == [1, 1, 0, 1, 1][rank]
+@pytest.mark.ranks(2, timeout=120)
+def test_unused_result_raises_in_compiled_code(source: str, fullgraph: bool) -> None:
+    step = compiled_step(source, fullgraph=fullgraph)
+    last_line = source.count("\n") + 2
+    for _ in range(2):
+        # Dynamo wraps an error that's raised while it's tracing.
+        with pytest.raises(Exception, match=rf"{UNUSED} at train.py:{last_line} "):
+            step()
+
+
+@pytest.mark.parametrize(
+    ("source", "fullgraph", "expected"),
+    [
+        ("x.copy_(ring.all_reduce(x))", True, 2),
+        ("[each.copy_(ring.all_reduce(each)) for each in [x, x]]", True, 4),
+        ("_ = ring.all_reduce(x)", True, 1),
+        ("ring.all_reduce(torch.zeros(1))", True, 1),
+        ("work = ring.all_reduce(x, async_op=True)\nx = work.wait()", False, 2),
+        ("_ = ring.all_reduce(x, async_op=True).wait()", False, 1),
+        ("ring.all_reduce(torch.zeros(1), async_op=True).wait()", False, 1),
+        ("_ = ring.broadcast(x, 0)", False, 1),
+        (f"for each in [x, x]:\n    {BREAK}\n    each.copy_(ring.all_reduce(each))", False, 4),
+    ],
+)
+@pytest.mark.slow
+@pytest.mark.ranks(2, timeout=120)
+def test_no_error_in_compiled_code_if_no_result_is_lost(
+    source: str, fullgraph: bool, expected: int
+) -> None:
+    step = compiled_step(source, fullgraph=fullgraph)
+    for _ in range(2):
+        assert step().tolist() == [expected] * 2
 
 
 @pytest.mark.slow
@@ -224,7 +264,7 @@ def test_checks_do_not_break_the_graph(rank: int) -> None:
         x = ring.all_reduce(ring.broadcast(x, 1, shapes="same")) / ring.world_size
         x = ring.halo_exchange(x, {0: "ring"}, mode="circular")[1:-1]
         assert not hasattr(ring, "to")
-        return torch.cat(ring.reduce_scatter([x, ring.permute(x, [(0, 1)])], axis=0))
+        return torch.cat(ring.reduce_scatter((x, ring.permute(x, [(0, 1)])), axis=0))
 
     assert step(torch.full((2,), float(rank))).tolist() == [2, 1]
 
@@ -233,10 +273,94 @@ def test_checks_do_not_break_the_graph(rank: int) -> None:
 
 
 @pytest.mark.parametrize("call", ["all_to_all({})", "reduce_scatter({})", "scatter({}, 2)"])
-def test_list_with_one_tensor_per_rank_warns(call: str) -> None:
-    check_warns_at_last_line("y = ring." + call.format("[x, x, x]"), "pass a tuple")
+def test_list_with_one_tensor_per_rank_is_rejected(call: str) -> None:
+    with pytest.raises(ArgumentError, match=r"each of the 3 tensors .* pass a tuple"):
+        run("y = ring." + call.format("[x, x, x]"))
     for argument in ("(x, x, x)", "[x, x]", "[(x, x), x]", "[(x, x), x, x]"):
-        assert warnings_from("y = ring." + call.format(argument)) == []
+        run("y = ring." + call.format(argument))
+
+
+def test_concatenating_the_list_sends_one_tensor_to_each_rank() -> None:
+    def tensors_of(rank: int) -> list[Tensor]:
+        return [torch.arange(count) + 10.0 * rank + count for count in (3, 1, 2)]
+
+    def program(adapter: Adapter) -> None:
+        ring = Exchange(Ring, adapter)
+        tensors = tensors_of(ring.rank)
+        sizes = [len(x) for x in tensors]
+        arriving = [tensors_of(sender)[ring.rank] for sender in range(3)]
+        total = ring.reduce_scatter(torch.cat(tensors), sizes=sizes)
+        assert total.equal(torch.stack(arriving).sum(0))
+        assert ring.scatter(torch.cat(tensors), 2, sizes=sizes).equal(arriving[2])
+
+    simulate(3, program)
+
+
+# ---- global ranks and group ranks ----------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("name", "keyword"), [("broadcast", "src"), ("scatter", "src"), ("gather", "dst")]
+)
+@pytest.mark.ranks(4)
+def test_root_is_rejected_if_pytorch_would_pick_another_member(
+    rank: int, name: str, keyword: str
+) -> None:
+    mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("y", "x"))["y"]
+    group = mesh.get_group()  # Ranks 0 and 2, or 1 and 3.
+    x = torch.arange(2.0) + 10 * rank
+    call = partial(getattr(functional, name), x)
+
+    def in_pytorch(root: int) -> Tensor:
+        is_root = rank == root
+        result = x.clone()
+        if name == "broadcast":
+            dist.broadcast(result, root, group)
+        elif name == "scatter":
+            result = torch.empty(1)
+            dist.scatter(result, list(x.chunk(2)) if is_root else None, root, group)
+        else:
+            result = torch.empty(4 if is_root else 0)
+            dist.gather(x, list(result.chunk(2)) if is_root else None, root, group)
+        return result
+
+    first, second = rank % 2, rank % 2 + 2
+    for given in (group, mesh):
+        assert call(0, group=given).equal(in_pytorch(first))
+        assert call(group=given, **{f"group_{keyword}": 1}).equal(in_pytorch(second))
+        with pytest.raises(ArgumentError, match=rf"{name}: {keyword}={second} .* group rank 1"):
+            call(second, group=given)
+        if first == 0:
+            assert call(1, group=given).equal(in_pytorch(2))
+            continue
+        hint = rf"group_{keyword}=dist.get_group_rank\(group, 1\) .* group_{keyword}=1"
+        with pytest.raises(ArgumentError, match=hint):
+            call(1, group=given)
+        fixed = {f"group_{keyword}": dist.get_group_rank(group, 1)}
+        assert call(group=given, **fixed).equal(in_pytorch(1))
+    assert call(1, group=dist.group.WORLD).equal(call(1))
+
+
+def test_root_must_be_given_exactly_once() -> None:
+    for arguments in ({}, {"src": 0, "group_src": 0}):
+        with pytest.raises(ArgumentError, match="expected either src or group_src"):
+            _ = functional.broadcast(torch.ones(1), **arguments)  # type: ignore[arg-type]
+
+
+@pytest.mark.slow
+@pytest.mark.ranks(3, timeout=120)
+def test_root_is_checked_in_compiled_code(rank: int) -> None:
+    group = dist.new_group([1, 2])
+    if rank == 0:
+        return
+
+    def step(x: Tensor, src: int) -> Tensor:
+        return functional.broadcast(x, src, group=group, shapes="same")
+
+    x = torch.tensor([float(rank)])
+    assert torch.compile(step, backend="aot_eager", fullgraph=True, dynamic=True)(x, 0) == 1
+    with pytest.raises(ArgumentError, match="group_src=1"):
+        torch.compile(step, backend="aot_eager")(x, 1)
 
 
 # ---- arguments -----------------------------------------------------------------------------------

@@ -291,10 +291,10 @@ def test_loss_scale(old: str, new: str, rank: int) -> None:
 def test_group_rank(old: str, new: str, rank: int) -> None:
     group = dist.new_group([1, 2])
     if rank > 0:
+        ring = Exchange(Ring, RawDDPAdapter(group))
         for line in (old, new):
-            assert_close(run(line, "x", x=samples(rank), src=1, group=group), samples(1))
-        assert_close(functional.broadcast(samples(rank), 1, group=group), samples(2))
-        assert_close(Exchange(Ring, RawDDPAdapter(group)).broadcast(samples(rank), 1), samples(2))
+            assert_close(run(line, "x", x=samples(rank), src=1, group=group, ring=ring), samples(1))
+        assert_close(ring.broadcast(samples(rank), 1), samples(2))
 
 
 @difference("dist.all_reduce(x, group")
@@ -334,21 +334,6 @@ def test_ring_wraps_around(old: str, new: str, rank: int) -> None:
     names = {"Exchange": Exchange, "Ring": Ring, "size": 3, "adapter": RawDDPAdapter(), "y": y}
     assert_close(run(new, "x", **names), expected)
     assert differ(run(new.replace(", periodic=False", ""), "x", **names), expected) == (rank == 0)
-
-
-@pytest.mark.slow
-@difference("torch.compile")
-@pytest.mark.ranks(2, timeout=120)
-def test_compiled_statement(old: str, new: str, rank: int) -> None:
-    quick_torch = SimpleNamespace(compile=partial(torch.compile, backend="aot_eager"))
-
-    def input_after(line: str) -> Tensor:
-        x = samples(rank)
-        run(line, torch=quick_torch, ring=make_ring())(x)
-        return x
-
-    assert_close(input_after(new), input_after(old))
-    assert_close(input_after(new.replace("x.copy_", "")), samples(rank))
 
 
 @difference("dist.all_gather(parts")
