@@ -442,6 +442,9 @@ TABLE = {
     "functional.broadcast": Row(
         {"x": X, "src": 0}, x=TENSOR, src=ROOT, group=GROUP, shapes=USUALLY_DISCOVER
     ),
+    "functional.broadcast, group rank": Row({"x": X, "group_src": 0}, group_src=ROOT),
+    "functional.gather, group rank": Row({"x": X, "group_dst": 0}, group_dst=ROOT),
+    "functional.scatter, group rank": Row({"x": X, "group_src": 0}, group_src=ROOT),
     "functional.gather": Row(
         {"x": X, "dst": 0},
         x=TENSOR, dst=ROOT, dim=DIM, group=GROUP, sizes=GATHER_SIZES, shapes=USUALLY_DISCOVER,

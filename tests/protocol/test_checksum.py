@@ -82,7 +82,7 @@ def test_frozen_inputs_and_unused_results_are_reported_alongside_the_checksum() 
         sizes = counts[ring.rank].tolist()
         used = torch.ones(sum(sizes), requires_grad=ring.rank == 3)
         unused = torch.ones(sum(sizes), requires_grad=True)
-        results = ring.all_to_all([used, used.detach(), unused], sizes=sizes)
+        results = ring.all_to_all((used, used.detach(), unused), sizes=sizes)
         assert [y.requires_grad for y in results] == [True, False, True]
         ring.join(results[0].sum()).backward()
         assert_close(used.grad, torch.ones_like(used) if ring.rank == 3 else None)
@@ -131,7 +131,7 @@ def test_mistakes_of_several_pairs_do_not_cancel() -> None:
 def test_mistakes_in_several_tensors_do_not_cancel() -> None:
     def program(adapter: SimulatedAdapter) -> None:
         lengths = [5, 3, 5] if adapter.rank else [5, 5, 3]
-        ring_on_nccl(adapter).all_to_all([torch.ones(n) for n in lengths], shapes="same")
+        ring_on_nccl(adapter).all_to_all(tuple(map(torch.ones, lengths)), shapes="same")
 
     with pytest.raises(ExchangeMismatch, match=r"the sizes differ.*\n.*shapes='discover'"):
         simulate(2, program)

@@ -396,6 +396,13 @@ COMMON: dict[str, Sequence[Odd]] = {
     "step": [Harmless(1)],
 }
 
+
+def group_root(name: str) -> dict[str, Sequence[Odd]]:
+    """Vary ``group_src=`` or ``group_dst=``, which replaces the argument called ``name``."""
+    same, other = ({name: None, f"group_{name}": root} for root in (0, 1))
+    return {f"{name}, group_{name}": [Error(other, OPTIONS), Harmless(same)]}
+
+
 DISCOVER = [Error("discover", "shapes= differs")]
 SAME = [Error("same", "shapes= differs")]
 UNUSED_FILL = Error(7, "is never used", on=["ring"])
@@ -628,7 +635,7 @@ TABLE: dict[str, Row] = {
     "functional.all_gather": Row(X, {
         "x": other_tensors(tensor, gathered("x")), "sizes": GATHER_SIZES, "shapes": SAME,
     }),
-    "functional.gather": Row(X | {"dst": 0}, {
+    "functional.gather": Row(X | {"dst": 0}, group_root("dst") | {
         "x": other_tensors(tensor, gathered_on_first("x", lambda x: x[:0])),
         "sizes": GATHER_SIZES, "shapes": SAME,
     }),
@@ -639,10 +646,10 @@ TABLE: dict[str, Row] = {
         "cat_dim": [Error(1, OPTIONS), Harmless(0)], "shapes": SAME,
         "sizes": [Error(sizes(1), "sizes")], "cat_sizes": [Error(equal_sizes, SKIPS_DISCOVERY)],
     }),
-    "functional.broadcast": Row(X | {"src": 0}, {
+    "functional.broadcast": Row(X | {"src": 0}, group_root("src") | {
         "x": discovered_tensors(lambda view: view.along("x")[0]), "shapes": SAME,
     }),
-    "functional.scatter": Row(X | {"src": 0}, {
+    "functional.scatter": Row(X | {"src": 0}, group_root("src") | {
         "x": discovered_tensors(scattered("x")), "shapes": SAME,
         "sizes": [Harmless(sizes(0), scattered("x"))],
     }),
