@@ -126,7 +126,7 @@ def overlap(start: Callable[[], Callable[[], object]]) -> None:
     """Start an exchange, simulate some computation, then wait for the exchange."""
     wait = start()
     time.sleep(COMPUTE)
-    wait()
+    _ = wait()
 
 
 def attend(x: Tensor, exchange: Exchange, shapes: Any) -> None:
@@ -202,7 +202,7 @@ def measure(function: Callable[[], object]) -> float:
     # The gather finishes at most two delays after the last rank joins it.
     start = all_gather(now, tag=CLOCK_TAG).max().item() + 4 * DELAY
     time.sleep(max(0.0, start - time.monotonic()))
-    function()
+    _ = function()
     return time.monotonic() - start
 
 

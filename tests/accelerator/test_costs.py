@@ -251,7 +251,7 @@ def test_messages_along_an_axis_are_sent_on_its_communicator() -> None:
     _, of_group, of_axis = cuda_emulator.communicators()
     assert (of_group.memory, of_group.bytes_moved) == (0, 0)
 
-    mesh.permute(x.detach(), [(rank, (rank + 1) % 8) for rank in range(8)])
+    _ = mesh.permute(x.detach(), [(rank, (rank + 1) % 8) for rank in range(8)])
     assert cuda_emulator.communicators()[1].send_peers == 1
     assert cuda_emulator.communicators()[2] == of_axis
 

@@ -61,7 +61,7 @@ def test_cycle_through_a_stream_of_a_rank_that_is_not_connected(
         exchange.permute(data(), pairs).sum().item()
     else:
         with pytest.raises(ExchangeMismatch, match="are waiting for each other"):
-            exchange.permute(data(), pairs if rank == 1 else [(0, 2)])
+            _ = exchange.permute(data(), pairs if rank == 1 else [(0, 2)])
     dist.barrier()
 
 
@@ -87,7 +87,7 @@ def short_batch(a: Exchange, _: Exchange, deviate: bool) -> None:
 
 
 def other_reduction(a: Exchange, _: Exchange, deviate: bool) -> None:
-    a.all_reduce(data(), "mean" if deviate else "sum")
+    _ = a.all_reduce(data(), "mean" if deviate else "sum")
 
 
 @pytest.mark.parametrize(

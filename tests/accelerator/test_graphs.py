@@ -59,7 +59,7 @@ def capture(step: Callable[[], T], warmup_steps: int = 1) -> tuple[CUDAGraph, T]
 
 def assert_rejected(step: Callable[[], object], reason: str) -> None:
     with pytest.raises(ArgumentError, match=f"CUDA graph is being captured.*{reason}"), capturing():
-        step()
+        _ = step()
 
 
 def forward_and_backward(ring: Exchange, forward: Forward, values: Tensor) -> tuple[Tensor, Tensor]:

@@ -277,8 +277,8 @@ def test_abort_returns_although_a_peer_has_died(rank: int, subgroup: bool) -> No
     group = dist.new_group() if subgroup else None
     mesh = Exchange(Mesh((2, 2)), RawDDPAdapter(group), verify=False)
     x = torch.ones(1, device=mesh.device)
-    mesh.permute(x, [(0, 1), (1, 0), (2, 3), (3, 2)])
-    mesh.all_reduce(x, axis=0)
+    _ = mesh.permute(x, [(0, 1), (1, 0), (2, 3), (3, 2)])
+    _ = mesh.all_reduce(x, axis=0)
     dist.all_reduce(x, group=group)
     torch.cuda.synchronize()
     store = default_store()

@@ -73,7 +73,7 @@ def our_frames(error: BaseException) -> list[str]:
 
 def catch(function: Callable[..., object], *args: object) -> ExchangeError:
     with pytest.raises(ExchangeError) as caught:
-        function(*args)
+        _ = function(*args)
     return caught.value
 
 
@@ -106,7 +106,7 @@ def test_backward(call: str) -> None:
         x = torch.ones(2, requires_grad=True)
         result: Any = ring.shift(x, async_op=call != "blocking")
         if call == "waited":
-            result.wait()
+            _ = result.wait()
         loss = ring.join(x.sum())
         fail_group(ring)
         return our_frames(catch(loss.backward))

@@ -204,7 +204,7 @@ def test_shard_is_rejected_after_a_loop(uses_fabric: bool, tmp_path: Path) -> No
     with is_rejected():
         model(X)
     with pytest.warns(UserWarning, match=MESSAGE):  # Nothing tells whose operation this is.
-        exchange.all_reduce(X)
+        _ = exchange.all_reduce(X)
 
     saved = torch.load(tmp_path / "a")["model"]
     whole = Layer(exchange)  # It shares the Exchange with the shard.

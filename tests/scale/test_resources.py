@@ -98,7 +98,7 @@ def measure(backend: str) -> None:
 
     if backend == "nccl":
         x = torch.tensor([ring.rank], device=device)
-        ring.all_reduce(ring.all_gather(x))
+        _ = ring.all_reduce(ring.all_gather(x))
         gather_samples([x], ring, ids=[ring.rank])
         gather_samples([x], ring, ids=[ring.rank], dst=1)
         record(peers_of_collectives=host_peers(ring))

@@ -191,7 +191,7 @@ def test_pauses_are_left_out() -> None:
         late = Exchange(Ring, adapter)
         tracker.track(late)
         late.shift(x)
-        early.all_reduce(x)
+        _ = early.all_reduce(x)
         del early
         tracker.end_step()
         tracker.pause()

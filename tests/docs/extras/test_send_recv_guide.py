@@ -177,7 +177,7 @@ def test_discovery_waits_even_with_a_group_for_each_direction(rank: int) -> None
     for exchange in to_rank:
         exchange.shift(torch.ones(1))  # The first call of a group would wait in any case.
     with pytest.raises(ExchangeTimeout, match="discover"):
-        to_rank[rank].permute(None, [(1 - rank, rank)], shapes="discover", async_op=True)
+        _ = to_rank[rank].permute(None, [(1 - rank, rank)], shapes="discover", async_op=True)
     torch.distributed.barrier()  # A rank that exits early would change the error of its peer.
 
 

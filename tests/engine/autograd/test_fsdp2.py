@@ -335,7 +335,7 @@ def only_rank_0_sends_a_constant(form: str, device: str) -> None:
     shifts[form](x.detach())
     dist.barrier()  # Otherwise a slow rank could learn of the error in the call above.
     with pytest.raises((ExchangeMismatch, PeerLost), match=BOTH_REMEDIES):
-        ring.all_reduce(shifts[form](x))
+        _ = ring.all_reduce(shifts[form](x))
     dist.barrier()  # No rank has learned of the error from the exit of a peer.
 
 

@@ -110,7 +110,7 @@ def test_root_of_a_broadcast_warns_however_deep_its_input_lies() -> None:
         for _ in range(6000):
             y = -y
         exchange = Exchange(Ring, adapter)
-        exchange.broadcast(y, 1)
+        _ = exchange.broadcast(y, 1)
         torch.autograd.grad(x.sum(), x)
 
     with pytest.warns(UserWarning, match="skipped .*broadcast.*rank 1 of 2"):

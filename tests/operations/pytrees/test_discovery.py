@@ -159,7 +159,7 @@ def test_custom_container_needs_a_placeholder(size: int) -> None:
 def test_broadcast_without_discovery_suggests_it_as_the_fix() -> None:
     def program(adapter: Adapter) -> None:
         exchange = Exchange(Ring, adapter)
-        exchange.broadcast(None if exchange.rank else torch.ones(1), 0, shapes="same")
+        _ = exchange.broadcast(None if exchange.rank else torch.ones(1), 0, shapes="same")
 
     with pytest.raises(ArgumentError, match=r"got None .* pass shapes='discover'"):
         simulate(2, program)
@@ -501,7 +501,7 @@ def test_gradients_of_a_pytree_on_both_devices(world_size: int) -> None:
         (lambda xs: [*exchange.exchange(to_left=xs[1], to_right=xs[0])], 1),
         (exchange.all_gather, world_size),
         (exchange.all_reduce, world_size),
-        (exchange.all_to_all, 1),
+        (lambda xs: [*exchange.all_to_all(tuple(xs))], 1),
     ]
     for operation, factor in operations:
         xs = [torch.ones(world_size, device=device, requires_grad=True) for device in devices]
@@ -553,7 +553,7 @@ def test_leaves_on_swapped_devices_raise(rank: int, operation: str) -> None:
     exchange = Exchange(Ring, RawDDPAdapter())
     tree = [torch.ones(1), torch.ones(1, device=exchange.device)]
     with pytest.raises(ExchangeMismatch):
-        getattr(exchange, operation)(tree[::-1] if rank else tree)
+        _ = getattr(exchange, operation)(tree[::-1] if rank else tree)
 
 
 # ---- descriptions that cannot be trusted ---------------------------------------------------------

@@ -132,7 +132,7 @@ def test_copies_of_a_finished_handle_keep_the_metadata() -> None:
     def _(ring: Exchange) -> None:
         state = make_state()
         pending: Any = ring.shift(state, async_op=True)
-        pending.wait()
+        _ = pending.wait()
         assert deepcopy(pending).wait()._metadata == state._metadata
         wrapped = replace(pending, _anchor=pending._anchor.clone())  # DDP and FSDP2 do this.
         assert wrapped.wait()._metadata == state._metadata

@@ -104,7 +104,7 @@ def test_paths_are_sent_like_strings() -> None:
         assert exchange.shift({"path": own}) == {"path": paths[1 - exchange.rank]}
         assert exchange.all_gather([own]) == paths
         with pytest.raises(ArgumentError, match="only tensors and numbers can be reduced"):
-            exchange.all_reduce(own, "max")
+            _ = exchange.all_reduce(own, "max")
 
     simulate(2, program)
 
@@ -216,7 +216,7 @@ MISMATCHES = {
 def test_different_structures_raise_a_mismatch(size: int, case: str, operation: str) -> None:
     def program(adapter: Adapter) -> None:
         exchange = Exchange(Ring, adapter)
-        getattr(exchange, operation)(MISMATCHES[case][exchange.rank == 1])
+        _ = getattr(exchange, operation)(MISMATCHES[case][exchange.rank == 1])
 
     with pytest.raises(ExchangeMismatch):
         simulate(size, program)
