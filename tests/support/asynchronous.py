@@ -138,7 +138,7 @@ def check_pytrees(ring: Exchange) -> None:
         gradients = []
         for async_op in (False, True):
             used, unused = (x.clone().requires_grad_() for _ in range(2))
-            ring.join(finish(run([used, unused], async_op=async_op))[0].sum()).backward()
+            ring.join(finish(run((used, unused), async_op=async_op))[0].sum()).backward()
             gradients.append([used.grad, unused.grad])
         assert_close(gradients[1], gradients[0], msg=name)
 
