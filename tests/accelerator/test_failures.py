@@ -86,7 +86,7 @@ def short_batch(a: Exchange, _: Exchange, deviate: bool) -> None:
     a.shift(data(1 if deviate else 2))
 
 
-def other_reduction(a: Exchange, _: Exchange, deviate: bool) -> None:
+def other_reduction(a: Exchange, _b: Exchange, deviate: bool) -> None:
     _ = a.all_reduce(data(), "mean" if deviate else "sum")
 
 

@@ -95,7 +95,8 @@ def test_open_clips_autograd_function_still_works(rank: int) -> None:
     x = torch.tensor(float(rank), requires_grad=True)
     received = NeighbourExchange.apply(x)  # type: ignore[no-untyped-call]
     (rank * received).backward()
-    assert (received, x.grad) == (left, right)
+    assert received == left
+    assert x.grad == right
 
 
 @pytest.mark.ranks(4)

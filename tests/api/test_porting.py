@@ -195,7 +195,9 @@ def compiled_step(source: str, *, fullgraph: bool = False) -> Callable[[], Tenso
     torch.compiler.reset()
     names = names_for(RawDDPAdapter())
     exec(compile(f"def step(x):\n{indent(source, ' ')}\n return x", "train.py", "exec"), names)
-    step = torch.compile(names["step"], backend="aot_eager", fullgraph=fullgraph)
+    step: Callable[[Tensor], Tensor] = torch.compile(
+        names["step"], backend="aot_eager", fullgraph=fullgraph
+    )
     return lambda: step(torch.ones(2))
 
 
