@@ -161,13 +161,10 @@ def test_job_that_a_task_submits_is_a_single_process(cluster: Cluster) -> None:
 # ---- mistakes and failures -----------------------------------------------------------------------
 
 
-def test_too_few_tasks_cause_one_warning(cluster: Cluster) -> None:
+def test_too_few_tasks_raise_an_error(cluster: Cluster) -> None:
     cluster.write("train.py", LIGHTNING)
-    output = cluster.run("srun --ntasks=1 python train.py")
-    assert output.count("expects 2 ranks, but SLURM started only 1") == 1, output
-    with pytest.raises(AssertionError):  # The tests of healthy jobs would notice this warning.
-        assert_no_library_warning(output)
-    assert " 4/4 " in output  # The progress bar shows half of the eight batches.
+    with pytest.raises(RuntimeError, match="expects 2 ranks, but SLURM started only 1"):
+        cluster.run("srun --ntasks=1 python train.py")
 
 
 def test_task_that_fails_at_its_start_frees_the_nodes(cluster: Cluster) -> None:
