@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 from torch.nn.parallel import DistributedDataParallel
 
 from collectives import RankLocalParameters
+from collectives._rank_local.batch_checks import different_samples_error
 from collectives._rank_local.save_load import read_local_checkpoint, write_checkpoint
 from collectives._rank_local.state import find_rank_local_state
 from collectives._training.ddp import needs_ddp
@@ -44,6 +45,7 @@ class RankLocalMixin(RankLocalMixinBase):
     # to rank_local. In those cases, we fall back on the most recently registered module's state.
     _latest: RankLocalState | None = None
     _latest_sharded: RankLocalState | None = None  # The same, excluding independent replicas.
+    _splits_samples = False  # Whether any loader's sampler gives each rank different samples.
 
     def adopt(self, local_state: RankLocalState) -> None:
         """Register a module that has rank-local parameters."""
@@ -54,6 +56,23 @@ class RankLocalMixin(RankLocalMixinBase):
         control = internals.backward_sync_control(self)
         if control is not None:
             override(control, "no_backward_sync", _no_backward_sync)
+
+    def process_dataloader(self, dataloader: Any) -> Any:
+        """Check that a loader's sampler matches ``samples=``."""
+        sampler = getattr(dataloader.batch_sampler, "sampler", dataloader.sampler)
+        self._splits_samples |= getattr(sampler, "num_replicas", None) == self.world_size
+        self._check_samplers()
+        return super().process_dataloader(dataloader)
+
+    def _check_samplers(self) -> None:
+        # We can't compare evaluation batches like the Trainer does, since some ranks may skip them.
+        latest = self._latest_sharded
+        if latest is None or latest.selection.samples != "same" or not self._splits_samples:
+            return
+        if latest.selection.find_placement(latest.exchange).num_shards > 1:
+            self._splits_samples = False  # Let the user set up the loader again.
+            problem = "a DataLoader's sampler gives each rank different samples"
+            raise different_samples_error(latest.selection, latest.exchange, problem)
 
     def setup_module(self, module: nn.Module) -> Any:
         """Prepare the rank-local state, and wrap the module unless DDP has nothing to average."""
@@ -67,6 +86,7 @@ class RankLocalMixin(RankLocalMixinBase):
             local_state.prepare()
         elif latest is not None and (not latest.is_prepared or module in latest.module.modules()):
             latest.prepare()
+        self._check_samplers()  # The loaders may have been set up first.
         if _is_all_local(module):
             return module
         wrapped = super().setup_module(module)

@@ -6,6 +6,7 @@
 ``grad_hooks``        scales their gradients during backward and averages them across replicas
 ``gradients``         implements gradient averaging, norms and ``GradScaler`` synchronization
 ``batch_checks``      checks that the ranks' first batches match ``samples=``
+``drift``             checks that all other tensors are the same on all ranks
 ``state_dict_hooks``  tracks which shard a module contains through its state dicts
 ``provenance``        defines the metadata that records which shard a state dict contains
 ``save_load``         coordinates saving and loading a checkpoint across ranks

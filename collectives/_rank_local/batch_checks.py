@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import numbers
-import warnings
 import zlib
 from collections import defaultdict
 from typing import TYPE_CHECKING
@@ -20,22 +19,18 @@ from ..errors import ExchangeMismatch
 from ..topology._group import full_group
 
 if TYPE_CHECKING:
+    from .._utils.reporting import Ranked
+    from ..errors import CollectivesError
     from ..exchange import Exchange
     from .selection import Selection, ShardPlacement
 
 
 def compare_batches(
-    batch: object,
-    selection: Selection,
-    placement: ShardPlacement,
-    exchange: Exchange,
-    *,
-    is_guess: bool,
+    batch: object, selection: Selection, placement: ShardPlacement, exchange: Exchange
 ) -> None:
     """Raise on all ranks if their batches don't match ``samples=``. All ranks must call this.
 
-    If ``is_guess`` is set, ``batch`` is just the arguments passed to DDP, so we only warn on rank
-    0. Even in a correct job, those arguments might be all-zero warm-up inputs or include the rank.
+    Without a Trainer, ``batch`` is the arguments passed to DDP.
     """
     if selection.samples == "own" or placement.num_shards == 1:
         return
@@ -63,23 +58,13 @@ def compare_batches(
             )
         else:
             continue
-        error = rank_error(exchange, "rank_local", problem, hint, kind=ExchangeMismatch)
-        if not is_guess:
-            raise error
-        if exchange.rank == 0:
-            caveat = (
-                "You can ignore this warning if the arguments to DDP's first forward pass weren't"
-                " just the batch."
-            )
-            warnings.warn(f"{error} {caveat}", stacklevel=1)
-        return
+        raise rank_error(exchange, "rank_local", problem, hint, kind=ExchangeMismatch)
 
 
 def compare_evaluation_batches(batch: object, selection: Selection, exchange: Exchange) -> None:
-    """Warn if ranks that should have the same samples are evaluating different ones.
+    """Raise an error if ranks that should have the same samples are evaluating different ones.
 
-    This isn't an error, because evaluation might not use the rank-local parameters. We only compare
-    ranks along the shard axis, since another replica's loader could be empty.
+    We only compare ranks along the shard axis, since another replica's loader could be empty.
     """
     if selection.samples != "same":
         return
@@ -91,14 +76,22 @@ def compare_evaluation_batches(batch: object, selection: Selection, exchange: Ex
         exchange, CallKey("compare_evaluation_batches"), [local_checksum], group
     )
     if len({value for value in checksums if value}) > 1:
-        replicate = "exchange.topology.axes" if selection.axis is None else repr(selection.axis)
-        warnings.warn(
-            f"rank_local: ranks {list(group.ranks)} got different evaluation batches, but"
-            ' samples="same". Any output that combines their shards will be wrong. Pass'
-            " sampler=collectives.distributed_sampler(dataset, exchange,"
-            f" replicate={replicate}, shuffle=False) to the evaluation DataLoader as well.",
-            stacklevel=1,
-        )
+        problem = f"ranks {list(group.ranks)} got different evaluation batches"
+        raise different_samples_error(selection, exchange, problem)
+
+
+def different_samples_error(selection: Selection, where: Ranked, problem: str) -> CollectivesError:
+    """Return the error for a loader that splits its samples although ``samples="same"``."""
+    replicate = "exchange.topology.axes" if selection.axis is None else repr(selection.axis)
+    return rank_error(
+        where,
+        "rank_local",
+        f'{problem}, but samples="same"',
+        f"Pass sampler=collectives.distributed_sampler(dataset, exchange, replicate={replicate})"
+        " to every DataLoader, with shuffle=False for evaluation. If this loader's samples never"
+        ' reach the shards, pass samples="own" to rank_local instead, which turns off this check.',
+        kind=ExchangeMismatch,
+    )
 
 
 def _batch_checksum(batch: object, selection: Selection) -> int:

@@ -26,8 +26,8 @@ from torch import Tensor
 from .._engine.autograd.communicate import communicate
 from .._operations.host_values import CallKey, gather_json
 from .._protocol.plan import Plan, Transfer, spec_of
-from .._protocol.records import PathText
 from .._training.coordination import run_on_all_ranks
+from .._utils.reporting import rank_error
 from .._utils.torch_internals import pytree, state_dict_metadata, with_metadata
 from ..errors import CheckpointError
 from .provenance import SLICE_SIZES_KEY, without_provenance
@@ -143,25 +143,40 @@ def write_file(checkpoint: Checkpoint, path: Path) -> None:
             filesystem.rm(unfinished)
 
 
-def agree_on_path(exchange: Exchange, path: Path) -> str:
-    """Return rank 0's path if this rank can see that file, and ``path`` otherwise.
+def choose_path(exchange: Exchange, paths: list[str], leader: int) -> str:
+    """Return the file that this rank should load, given the path that each rank passed.
 
-    Ranks may pass different paths, because a file name can include a per-rank metric.
+    Args:
+        exchange: An Exchange over all ranks.
+        paths: Each rank's path. A file name can include a per-rank metric, but only rank 0 writes
+            files, so a rank whose file doesn't exist gets the leader's, or else rank 0's.
+        leader: The first rank that works on the same model as this one.
     """
-    first: str = gather_json(exchange, CallKey("load_checkpoint"), str(path), PathText)[0]
-    filesystem, plain_path = url_to_fs(first)
-    if not filesystem.exists(plain_path):
-        return str(path)
-    requested_filesystem, requested_path = url_to_fs(str(path))
-    if requested_path != plain_path and requested_filesystem.exists(requested_path):
-        # Only warn, because best_model_path may be based on a per-rank metric.
-        warnings.warn(
-            f"load_checkpoint: rank {exchange.rank} was given {path}, but will load its shard from"
-            f" rank 0's file, {first}, because all ranks have to load the same checkpoint. If"
-            " that's the one you want, pass its path on all ranks.",
-            stacklevel=1,
+    own = paths[exchange.rank]
+    other = paths[leader]
+    if not _exists(own):
+        return next(filter(_exists, [other, paths[0]]), own)
+    if own != other and _exists(other) and _read_bytes(own) != _read_bytes(other):
+        raise rank_error(
+            exchange,
+            "load_checkpoint",
+            f"this rank was given {own}, but rank {leader} was given a different file, {other}",
+            "Ranks that share a model have to load the same checkpoint, so pass the same path on"
+            " all of them. If you saved one file per rank with torch.save, load each one with"
+            " torch.load and load_state_dict.",
+            kind=CheckpointError,
         )
-    return first
+    return own
+
+
+def _exists(path: str) -> bool:
+    filesystem, plain_path = url_to_fs(path)
+    return bool(filesystem.exists(plain_path))
+
+
+def _read_bytes(path: str) -> object:
+    filesystem, plain_path = url_to_fs(path)
+    return filesystem.cat_file(plain_path)
 
 
 # ---- saving --------------------------------------------------------------------------------------

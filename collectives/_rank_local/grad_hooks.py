@@ -16,13 +16,14 @@ from torch.utils.weak import WeakIdKeyDictionary
 from .._operations.host_values import CallKey, gather_integers
 from .._training.coordination import is_equal_across_ranks
 from .._training.ddp import needs_ddp, shared_parameters, shared_tensors
-from .._training.initial_values import buffer_checksums, find_differing, tensor_checksums
+from .._training.initial_values import tensor_checksums
 from .._utils.autograd_graph import protect
-from .._utils.reporting import RankAndSize, abbreviate, at_rank, rank_error, see_docs
+from .._utils.reporting import RankAndSize, at_rank, rank_error, see_docs
 from .._utils.torch_internals import after_backward, backward_pass_id, running_node
 from ..errors import ContextError
 from . import gradients
 from .batch_checks import compare_batches
+from .drift import check_drift
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -35,7 +36,10 @@ if TYPE_CHECKING:
     from ..exchange import Exchange
     from .selection import Selection, ShardPlacement
 
-_DRIFT_CHECK_STEP = 10  # We check shared parameters for drift at this step and at each checkpoint.
+# Checking the shared parameters for drift synchronizes the device, so after the first few steps, we
+# only do it occasionally and at each checkpoint.
+_DRIFT_CHECK_STEPS = 10
+_DRIFT_CHECK_INTERVAL = 1000
 
 
 class _Registration(NamedTuple):
@@ -209,13 +213,11 @@ class GradHooks:
             self._selection.hide_future_buffers(ddp)
             self._handles.append(ddp.register_forward_pre_hook(hook, with_kwargs=True))
 
-    def check_samples(self, batch: object, *, is_guess: bool = False) -> None:
+    def check_samples(self, batch: object) -> None:
         """Compare the first batch across ranks. See :func:`compare_batches`."""
         if not self._has_checked_samples:
             self._has_checked_samples = True
-            compare_batches(
-                batch, self._selection, self.placement, self._control_exchange, is_guess=is_guess
-            )
+            compare_batches(batch, self._selection, self.placement, self._control_exchange)
 
     def start_forward(self) -> None:
         """Record that the model ran a forward pass in grad mode."""
@@ -226,8 +228,11 @@ class GradHooks:
         self._step.is_accumulating = is_accumulating
         if not is_accumulating:
             self._step_count += 1
-            if self._step_count == _DRIFT_CHECK_STEP:
-                warn_if_drifted(self._selection, self._control_exchange)
+            if (
+                self._step_count <= _DRIFT_CHECK_STEPS
+                or self._step_count % _DRIFT_CHECK_INTERVAL == 0
+            ):
+                check_drift(self._selection, self._control_exchange)
 
     # ---- backward --------------------------------------------------------------------------------
 
@@ -371,13 +376,13 @@ def _reject_gradient(where: Ranked, name: str, _gradient: Tensor | None) -> None
     )
 
 
-# ---- warnings about common mistakes --------------------------------------------------------------
+# ---- checks for common mistakes ------------------------------------------------------------------
 
 
 def init_independent_replicas(
     selection: Selection, exchange: Exchange, *, init_sync: bool | None
 ) -> None:
-    """Sync the replicas' initial weights if requested, or warn if they differ by accident."""
+    """Sync the replicas' initial weights if requested, or raise if they differ by accident."""
     if init_sync:
         gradients.broadcast_from_first(exchange, selection.tensors())
     if init_sync is not None:
@@ -389,40 +394,14 @@ def init_independent_replicas(
         return
     checksums = list(tensor_checksums(dict(selection.module.named_parameters())).values())
     are_equal = is_equal_across_ranks(exchange, selection.operation, checksums)
-    if not are_equal and exchange.rank == 0:
-        warnings.warn(
-            "independent_replicas: the replicas start from different random weights, and averaging"
-            " them usually gives a poor model. Pass init_sync=True to start from rank 0's weights,"
-            " or init_sync=False if this is intended.",
-            stacklevel=1,
-        )
-
-
-def warn_if_buffers_differ(selection: Selection, exchange: Exchange) -> None:
-    """Warn on rank 0 if DDP is about to overwrite buffers that differ by rank, e.g. indices."""
-    differing = find_differing(buffer_checksums(selection.module), exchange)
-    if differing and exchange.rank == 0:
-        warnings.warn(
-            f"rank_local: the buffers {abbreviate(differing)} differ across ranks and will be"
-            " overwritten with rank 0's values. To keep each rank's values, pass these buffers to"
-            " rank_local as well. (With axis=, that only keeps the differences along that axis.)"
-            " If all ranks should use rank 0's values (e.g. for a random projection), you can"
-            " ignore this warning.",
-            stacklevel=1,
-        )
-
-
-def warn_if_drifted(selection: Selection, exchange: Exchange) -> None:
-    """Warn on rank 0 if the shared parameters differ across ranks. All ranks must call this."""
-    differing = find_differing(tensor_checksums(shared_parameters(selection.module)), exchange)
-    if differing and exchange.rank == 0:
-        warnings.warn(
-            f"rank_local: the shared parameters differ across ranks ({abbreviate(differing)}), and"
-            " checkpoints will only contain rank 0's values."
-            " Replace PyTorch's clip_grad_norm_, which only sees one rank's shard, with"
-            " gradient_clip_val=, clip_gradients() or rank_local_parameters.clip_grad_norm_."
-            f" {see_docs('errors.md#drifting-parameters')}",
-            stacklevel=1,
+    if not are_equal:
+        raise rank_error(
+            exchange,
+            selection.operation,
+            "the replicas start from different random weights, and averaging them usually gives a"
+            " poor model",
+            "Pass init_sync=True to start from rank 0's weights, or init_sync=False if this is"
+            " intended.",
         )
 
 

@@ -54,7 +54,7 @@ def rank_local(
       Any other rank-local tensors are stored per shard, and can only be loaded into the same number
       of shards. Once a node has been lost, you can no longer save a checkpoint.
     - After the job ends, the module still contains only one shard, so you'll get a ``ContextError``
-      if it calls ``exchange``. Load the checkpoint into a new model instead.
+      if you run it. Load the checkpoint into a new model instead.
 
     All ranks must call this function. A model can only have one set of rank-local tensors, sharded
     along one mesh axis. If a shard has replicas along other axes, their gradients are averaged
@@ -75,7 +75,8 @@ def rank_local(
             pipeline stages or tensor parallelism), ``"split"`` if each rank brings its share of one
             dataset, or ``"own"`` for anything else. This doesn't modify your loaders. It's used to
             check the first training batch across ranks or, without a Trainer, the first arguments
-            passed to DDP. A custom loop that doesn't use DDP isn't checked.
+            passed to DDP. With ``"same"``, we also check a Trainer's evaluation batches and
+            Fabric's samplers. A custom loop that doesn't use DDP isn't checked.
         axis: The mesh axis that the model is sharded along. The other axes are data parallel. By
             default, every rank has its own shard.
         dims: Identifies rank-local tensors that are slices of one larger tensor, in rank order.
@@ -94,8 +95,8 @@ def rank_local(
         ContextError: If the module is already wrapped in DDP, if you're using a built-in strategy,
             or if the optimizer is ``LBFGS`` or ``ZeroRedundancyOptimizer``.
         ExchangeMismatch: If a tensor that isn't in ``names`` is missing or has a different shape on
-            some ranks. Also raised later if a Trainer's first batch doesn't match ``samples``.
-            Other training loops only get a warning for that.
+            some ranks, or is a buffer that differs across ranks. Also raised later if a first batch
+            doesn't match ``samples``, or if the shared parameters drift apart.
 
     Example:
         >>> def program(adapter):
@@ -166,8 +167,8 @@ def independent_replicas(
             same replica using data parallelism. By default, every rank has its own replica.
         init_sync: If True, all replicas start from rank 0's weights, unless they've been trained or
             resumed from a checkpoint since this call. If False, each replica keeps its own weights.
-            The default behaves like False, but warns if the weights differ and you haven't seeded
-            PyTorch.
+            The default behaves like False, but raises an error if the weights differ and you
+            haven't seeded PyTorch.
 
     Returns:
         An object for saving checkpoints in a custom training loop. It's also available as
@@ -298,6 +299,8 @@ class RankLocalParameters:
 
         Raises:
             CheckpointError: If another rank couldn't send its state, or rank 0 couldn't write it.
+            ExchangeMismatch: If the shared parameters differ across ranks. The file is still
+                written, with rank 0's values.
         """
         checkpoint = {}
         for key, value in state.items():
@@ -310,7 +313,8 @@ class RankLocalParameters:
         """Load this rank's shard from a file written by :meth:`save`. All ranks must call this.
 
         Args:
-            path: The file to read. It must be readable from every node.
+            path: The file to read. It must be readable from every node. Independent replicas can
+                each pass their own file.
             state: The objects to call ``load_state_dict`` on, under the keys they were saved with.
             weights_only: See ``torch.load``. Only pass ``False`` for files that you trust.
 

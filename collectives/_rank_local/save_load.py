@@ -6,6 +6,7 @@ file format.
 
 from __future__ import annotations
 
+import sys
 import warnings
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -13,12 +14,14 @@ from typing import TYPE_CHECKING, Any
 from torch import nn
 from torch.optim import Optimizer
 
-from .._operations.host_values import CallKey, gather_integers
+from .._operations.host_values import CallKey, gather_integers, gather_json
+from .._protocol.records import PathText
 from .._training.coordination import run_on_all_ranks, sync_despite_failure
 from .._utils.reporting import rank_error
-from ..errors import CheckpointError
-from .checkpoint_file import agree_on_path, gather_full_checkpoint, select_local_checkpoint
-from .resharding import FULL_MODEL, Resharder
+from .._utils.torch_internals import pytree
+from ..errors import CheckpointError, ExchangeMismatch
+from .checkpoint_file import choose_path, gather_full_checkpoint, select_local_checkpoint
+from .resharding import FULL_MODEL, Resharder, is_by_shard
 from .state import find_rank_local_state
 
 if TYPE_CHECKING:
@@ -57,9 +60,17 @@ def write_checkpoint(
     full = gather_full_checkpoint(world, resharder, named, _find_scopes(local_state, state))
     finish = partial(write, full, path)
     run_on_all_ranks(world, "save_checkpoint", finish if world.rank == 0 else dict, CheckpointError)
-    (steps,) = gather_integers(world, CallKey("save_checkpoint"), [step])
+    is_handling = sys.exc_info()[0] is not None
+    steps, handling = gather_integers(world, CallKey("save_checkpoint"), [step, is_handling])
     if len(set(steps)) == 1:
-        local_state.warn_if_drifted()
+        try:  # Check only after writing, so that an error doesn't cost the user the checkpoint.
+            local_state.check_drift(f", and {path} was saved with only rank 0's values")
+        except ExchangeMismatch as error:
+            if not any(handling):
+                raise
+            # After an exception, some ranks may just be a step ahead. Don't mask that exception.
+            if world.rank == 0:
+                warnings.warn(str(error), stacklevel=1)
     elif world.rank == 0:
         warnings.warn(
             f"save_checkpoint: the ranks were interrupted after {min(steps)} to {max(steps)}"
@@ -89,11 +100,17 @@ def read_local_checkpoint(
     scopes = _find_scopes(local_state, state)
     if any(scopes.values()):
         local_state.weights.is_new = False  # Keep init_sync from overwriting what we load.
-    path = agree_on_path(world, path)
+    paths = gather_json(world, CallKey("load_checkpoint"), str(path), PathText)
     resharder = Resharder(local_state.selection, world)
+    leader = resharder.placement.replicas.ranks[0] if local_state.independent else 0
+    choose = partial(choose_path, world, paths, leader)
+    chosen = run_on_all_ranks(world, "load_checkpoint", choose, CheckpointError)
 
     def load() -> Checkpoint:
-        full = read(path, **options)
+        full = read(chosen, **options)
+        is_another_replicas = chosen not in (str(path), paths[leader])
+        if is_another_replicas and not any(map(is_by_shard, pytree.tree_leaves(full, is_by_shard))):
+            raise FileNotFoundError(path)  # Rank 0's file doesn't contain this rank's replica.
         local = select_local_checkpoint(
             world, resharder, full, scopes, weights_only=options.get("weights_only")
         )

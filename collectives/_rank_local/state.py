@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 import weakref
 from dataclasses import dataclass, replace
 from functools import partial
@@ -14,18 +13,14 @@ from torch.nn.parallel import DistributedDataParallel
 from .._engine.endpoint import single_rank_hooks
 from .._operations.host_values import CallKey, gather_integers
 from .._training.coordination import control_exchange, run_on_all_ranks
-from .._training.ddp import check_same_tensors, shared_tensors
+from .._training.ddp import check_same_tensors, named_tensors, shared_tensors
 from .._utils.call_site import find_running_modules
 from .._utils.reporting import RankAndSize, rank_error
 from .._utils.torch_internals import active_ddp, assume_constant_result
 from ..errors import ArgumentError, CheckpointError, CollectivesError, ContextError
 from . import gradients
-from .grad_hooks import (
-    GradHooks,
-    init_independent_replicas,
-    warn_if_buffers_differ,
-    warn_if_drifted,
-)
+from .drift import check_drift, check_new_model
+from .grad_hooks import GradHooks, init_independent_replicas
 from .resharding import Resharder
 from .state_dict_hooks import WeightsState, is_single_process
 
@@ -39,6 +34,7 @@ if TYPE_CHECKING:
 
 _ATTRIBUTE = "_rank_local_state"
 _HISTORY = "_rank_local_history"  # The attribute that stores an Exchange's _ExchangeHistory.
+_NEW_EXCHANGE_HINT = " If this call doesn't involve rank-local parameters, use a new Exchange."
 # The state of every rank_local module, under a key that Dynamo can treat as a constant. This is
 # global because these modules can call any Exchange, as well as `functional`.
 _states_by_key: weakref.WeakValueDictionary[str, RankLocalState] = weakref.WeakValueDictionary()
@@ -67,7 +63,7 @@ class RankLocalState:
             local_state.grad_hooks.start_backward()
             loss.backward()
             local_state.grad_hooks.finish_backward(is_accumulating=False)
-        local_state.warn_if_drifted()
+        local_state.check_drift()
         local_state.end_run()
 
     In a custom training loop, only ``prepare`` is called, and hooks do the per-step work instead.
@@ -190,7 +186,7 @@ class RankLocalState:
         gradients.broadcast_from_first(world, selection.tensors(), placement.replicas.axes)
         (new_by_rank,) = gather_integers(world, CallKey(self.operation), [self.weights.is_new])
         if all(new_by_rank):
-            warn_if_buffers_differ(selection, world)
+            check_new_model(selection, world)
             if self.independent:
                 init_independent_replicas(selection, world, init_sync=self._init_sync)
         self.weights.set_shard_id(
@@ -228,30 +224,28 @@ class RankLocalState:
                     kind=ContextError,
                 )
 
-    def warn_if_drifted(self) -> None:
-        """Warn if the shared parameters differ across ranks. All ranks must call this."""
-        warn_if_drifted(self.selection, self.control_exchange)
+    def check_drift(self, note: str = "") -> None:
+        """Raise if the shared parameters differ across ranks. All ranks must call this."""
+        check_drift(self.selection, self.control_exchange, note)
 
     def check_is_full_model(self, operation: str, *, is_own_exchange: bool) -> None:
         """Raise an error if a module is missing other ranks' shards but runs on a single rank.
 
         This runs before each operation on an Exchange that only has one rank. Another model might
         share the Exchange, e.g. one that loaded the full checkpoint, so we look at which modules
-        are running to find the caller. If the operation is on a different Exchange, we only warn,
-        since it may have nothing to do with the shards.
+        are running to find the caller. Other Exchanges and ``functional`` only count once the job
+        has ended, since until then they may be using a group with a single rank.
         """
-        if not is_own_exchange:
-            was_shard = self.weights.shard_shapes is not None
-            is_caller = was_shard and is_single_process() and self.module in find_running_modules()
-            if is_caller and self.weights.is_shard:
-                warnings.warn(str(_missing_shards_error(operation)), stacklevel=1)
-        elif self.weights.is_shard:
-            local = set(self.selection.tensors().values())
-            running = find_running_modules()
-            if any(x is self.module or not local.isdisjoint(x.parameters()) for x in running):
-                raise _missing_shards_error(operation)
-            if not running:
-                warnings.warn(str(_missing_shards_error(operation)), stacklevel=1)
+        has_job_ended = self.weights.shard_shapes is not None and is_single_process()
+        if not (is_own_exchange or has_job_ended) or not self.weights.is_shard:
+            return
+        local = set(self.selection.tensors().values())
+        running = find_running_modules()
+        uses_shard = any(x in local for module in running for _, x in named_tensors(module))
+        if uses_shard or self.module in running:
+            raise _missing_shards_error(operation)
+        if is_own_exchange and not running:
+            raise _missing_shards_error(operation, _NEW_EXCHANGE_HINT)
 
     def reject_same_loss(self) -> None:
         """Reject ``same_loss=True`` while training shards that expect the losses to be summed."""
@@ -293,14 +287,14 @@ class RankLocalState:
                 raise self._not_set_up()
 
 
-def _missing_shards_error(operation: str) -> CollectivesError:
+def _missing_shards_error(operation: str, alternative: str = "") -> CollectivesError:
     return rank_error(
         RankAndSize(0, 1),
         operation,
         "this model was sharded with rank_local and contains only one rank's shard, but the other"
         " ranks are no longer available",
         "To run the full model, save a checkpoint on all ranks, then load it into a new model,"
-        " either in a new process or after calling destroy_process_group().",
+        f" either in a new process or after calling destroy_process_group().{alternative}",
         kind=ContextError,
     )
 
@@ -337,13 +331,8 @@ def _check_full_models(exchange: object, operation: str) -> None:
         local_state.check_is_full_model(operation, is_own_exchange=is_own_exchange)
     history = getattr(exchange, _HISTORY, None)
     if history is not None and history.was_used_by_shard and not has_local_state:
-        warnings.warn(  # The user copied a submodule rather than the full model.
-            f"{operation}: this Exchange was copied from a model that contained only one rank's"
-            " shard, and is now running on a single rank. If the module that uses it is sharded,"
-            " the result will be wrong. Save a checkpoint on all ranks and load it into a new"
-            " model.",
-            stacklevel=1,
-        )
+        # The user copied a submodule rather than the full model.
+        raise _missing_shards_error(operation, _NEW_EXCHANGE_HINT)
 
 
 single_rank_hooks.append(_check_full_models)
@@ -377,7 +366,7 @@ def _before_forward(module: nn.Module, *arguments: object) -> None:
         if find_rank_local_state(active_ddp()) is local_state:
             # In a custom training loop, our hook on the DDP wrapper is installed too late to see
             # the first forward pass.
-            local_state._grad_hooks.check_samples(arguments, is_guess=True)
+            local_state._grad_hooks.check_samples(arguments)
 
 
 @assume_constant_result
@@ -387,15 +376,13 @@ def _check_while_compiling(key: str) -> None:
 
 
 def _after_forward(module: nn.Module, *_: object) -> None:
-    """Warn if a module that contains only one shard ran in a single process.
-
-    This isn't an error, because the forward pass might have used only shared layers.
-    """
+    """Raise an error if a module that contains only one shard ran in a single process."""
     if torch.compiler.is_dynamo_compiling():  # Otherwise, each instance would need its own graph.
         return
     local_state: RankLocalState = getattr(module, _ATTRIBUTE)
     if is_single_process() and local_state.weights.is_shard:
-        warnings.warn(str(_missing_shards_error("forward")), stacklevel=1)
+        alternative = " If you only need a shared submodule, call it directly."
+        raise _missing_shards_error("forward", alternative)
 
 
 def _before_ddp_forward(ddp: DistributedDataParallel, *arguments: object) -> None:
@@ -403,7 +390,7 @@ def _before_ddp_forward(ddp: DistributedDataParallel, *arguments: object) -> Non
         return
     local_state = find_rank_local_state(ddp)
     if local_state is not None and local_state._grad_hooks is not None:
-        local_state._grad_hooks.check_samples(arguments, is_guess=True)
+        local_state._grad_hooks.check_samples(arguments)
         local_state._grad_hooks.start_step(is_accumulating=not ddp.require_backward_grad_sync)
 
 

@@ -240,7 +240,7 @@ class WeightsState:
         """Return one shard's value from a per-shard entry."""
         if value["num_shards"] == num_shards:
             return value["by_shard"][shard]
-        if self.selection.independent:
+        if self.selection.independent and num_shards == 1:
             return first_replica(value)
         raise CheckpointError(f"load_state_dict: {describe_shards(key, value)}. {BY_SHARD_HINT}")
 

@@ -7,7 +7,6 @@ import pickle
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import lightning.pytorch as pl
@@ -138,9 +137,7 @@ def test_shard_is_rejected_after_fit_and_the_checkpoint_runs(rank: int, tmp_path
     restored.load_state_dict({name: x.clone() for name, x in model.state_dict().items()})
     with is_rejected():
         restored(X)
-    with pytest.warns(
-        UserWarning, match="copied from a model that contained only one rank's shard"
-    ):
+    with is_rejected():
         pickle.loads(pickle.dumps(model.mixture))(X)
     model.trunk(X)
     model.mixture.experts[str(rank)](X)
@@ -203,8 +200,9 @@ def test_shard_is_rejected_after_a_loop(uses_fabric: bool, tmp_path: Path) -> No
     end_job(fabric)
     with is_rejected():
         model(X)
-    with pytest.warns(UserWarning, match=MESSAGE):  # Nothing tells whose operation this is.
-        exchange.all_reduce(X)
+    with pytest.raises(ContextError, match=f"{MESSAGE}.*use a new Exchange"):
+        _ = exchange.all_reduce(X)  # We can't tell whether X came from the shard.
+    assert_same(Exchange(Ring, RawDDPAdapter()).all_reduce(X), X)
 
     saved = torch.load(tmp_path / "a")["model"]
     whole = Layer(exchange)  # It shares the Exchange with the shard.
@@ -262,20 +260,39 @@ def test_every_operation_is_rejected_in_a_group_of_one_rank() -> None:
     check_every_operation_is_rejected()
 
 
-def test_pass_without_operations_only_warns() -> None:
-    """The pass might only use the shared layers, e.g. in a model with a sharded classifier."""
-    model, _ = simulate(2, pickled_layer, mark_experts)
-    model.exchange = SimpleNamespace(all_gather=torch.clone, reduce_scatter=torch.clone)
-    with pytest.warns(UserWarning, match=f"forward: .*{MESSAGE}"), torch.no_grad():
+def test_pass_without_operations_is_rejected() -> None:
+    """A sharded classifier doesn't communicate, but would only score its own classes."""
+
+    def program(adapter: Any) -> nn.Sequential:
+        model = nn.Sequential(linear(0), linear(1 + adapter.rank))
+        rank_local(model, Exchange(Ring, adapter), "1", samples="own")
+        return copy.deepcopy(model, {id(adapter): RawDDPAdapter()})
+
+    model, _ = simulate(2, program)
+    with pytest.raises(ContextError, match=f"{MESSAGE}.*call it directly"), torch.no_grad():
         model(X)
+    assert_same(model[0](X), linear(0)(X))
 
 
-def test_functional_operation_warns_for_a_shard_but_not_for_another_model() -> None:
-    model, _ = simulate(2, pickled_layer, mark_experts)
-    model.exchange = functional
-    with pytest.warns(UserWarning, match=MESSAGE), torch.no_grad():
-        model.forward(X)  # Like any other method, this runs no hook.
-    Layer(functional)(X)
+def test_functional_operation_is_rejected_for_a_shard_but_not_for_another_model(
+    tmp_path: Path,
+) -> None:
+    def program(adapter: Any) -> nn.Sequential:
+        exchange = Exchange(Ring, adapter)
+        layer = Layer(exchange)
+        layer.keep_own()
+        model = nn.Sequential(layer)
+        rank_local(model, exchange, "0.experts", samples="own").save(tmp_path / "a", {"m": model})
+        return copy.deepcopy(model, {id(adapter): RawDDPAdapter()})
+
+    model: Any = simulate(3, program)[0]
+    model[0].exchange = functional
+    for run in (model, model.forward, model[0]):
+        with is_rejected(), torch.no_grad():
+            run(X)
+    full = nn.Sequential(Layer(functional))
+    full.load_state_dict(torch.load(tmp_path / "a")["m"])
+    assert_same(full(X), sum(linear(i)(X).tanh() for i in range(4)))
 
 
 def test_model_whose_shards_the_user_has_merged_or_deleted_runs() -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import warnings
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -16,7 +15,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 from torch.nn.parallel import DistributedDataParallel
-from torch.utils.data import DataLoader, DistributedSampler
+from torch.utils.data import BatchSampler, DataLoader, DistributedSampler
 
 from adapters.fabric import FabricAdapter
 from adapters.lightning import LightningAdapter
@@ -28,7 +27,6 @@ from tests.support.docs import advises
 from tests.support.rank_local_jobs import (
     adam,
     assert_same,
-    library_warnings,
     linear,
     make_fabric,
     make_trainer,
@@ -206,8 +204,56 @@ def test_same_also_applies_to_evaluation(rank: int, world_size: int) -> None:
     assert result == [{"loss": pytest.approx(expected)}]
     for stage in ("validate", "test", "predict"):
         run = getattr(make_trainer(use_distributed_sampler=True), stage)
-        with pytest.warns(UserWarning, match="got different evaluation batches"):
+        with pytest.raises(ExchangeMismatch, match="got different evaluation batches"):
             run(module, DataLoader(DATA, 2))
+
+
+@pytest.mark.ranks(2, timeout=100)
+def test_shared_layers_can_evaluate_different_samples(rank: int) -> None:
+    class Embedding(TensorParallel):
+        def predict_step(self, x: Tensor) -> Any:
+            return self.exchange.all_gather(self.trunk(x))
+
+    trainer = make_trainer()
+    (output,) = trainer.predict(Embedding(rank, "own"), DataLoader(DATA.chunk(2)[rank], 4))
+    assert_same(output, linear(0)(DATA))
+
+
+@pytest.mark.sample("ranks=3")
+@pytest.mark.ranks(1, 3, 4, timeout=100)
+def test_same_applies_to_fabrics_loaders(rank: int, world_size: int) -> None:
+    axis = "tensor" if world_size == 4 else None
+    num_shards = 2 if axis else world_size
+
+    def start(samples: Any = "same", *, early_loader: bool = False) -> tuple[Any, Any, Exchange]:
+        fabric = make_fabric(precision="64-true")
+        fabric.launch()
+        if early_loader:
+            fabric.setup_dataloaders(DataLoader(DATA, 2))
+        exchange = Exchange(MESH if axis else Ring, FabricAdapter(fabric))
+        shard = linear(rank % num_shards)
+        rank_local(shard, exchange, "*", samples=samples, axis=axis)
+        return fabric, fabric.setup(shard), exchange
+
+    start("own", early_loader=True)
+    if world_size == 1:
+        start(early_loader=True)
+        return
+    message = r"each rank different samples, but samples=.same.*distributed_sampler\(dataset"
+    with pytest.raises(ExchangeMismatch, match=message):
+        start(early_loader=True)
+    fabric, model, exchange = start()
+    by_batch = DataLoader(DATA, batch_sampler=BatchSampler(range(8), 2, drop_last=False))
+    for loader in (DataLoader(DATA, 2), DataLoader(DATA, None), by_batch):
+        with pytest.raises(ExchangeMismatch, match=message):
+            fabric.setup_dataloaders(loader)
+
+    axes = axis or exchange.topology.axes
+    sampler: Any = distributed_sampler(DATA, exchange, replicate=axes, shuffle=False)
+    for x in fabric.setup_dataloaders(DataLoader(DATA, 2, sampler=sampler)):
+        with torch.no_grad():
+            output = exchange.all_reduce(model.module(x), axis=axis)
+        assert_same(output, sum(linear(i)(x) for i in range(num_shards)))
 
 
 class EpochStream:
@@ -244,7 +290,7 @@ def test_unusual_first_batches_do_not_hang(rank: int) -> None:
 
 @pytest.mark.ranks(2, timeout=100)
 @pytest.mark.parametrize("runtime", ["Fabric", "DDP"])
-def test_loops_only_warn_about_the_first_arguments_of_ddp(runtime: str, rank: int) -> None:
+def test_loops_check_the_first_arguments_of_ddp(runtime: str, rank: int) -> None:
     def wrap(samples: Any) -> Any:
         model = linear(0)
         if runtime == "DDP":
@@ -260,13 +306,11 @@ def test_loops_only_warn_about_the_first_arguments_of_ddp(runtime: str, rank: in
         ("same", warm_up + rank, DIFFERENT),
         ("split", warm_up, EQUAL),
     ]:
-        with library_warnings() as messages:
-            wrapped = wrap(samples)
-            wrapped(input=first).sum().backward()
-            wrapped(input=first).sum().backward()
-        assert [bool(re.search(expected, text)) for text in messages] == [True] * (rank == 0)
-        torch.testing.assert_close(wrapped.module.bias.grad, torch.ones(3).double())
-        wrap("own")(first)  # This is the remedy.
+        with pytest.raises(ExchangeMismatch, match=expected):
+            wrap(samples)(input=first)
+        wrapped = wrap("own")  # This is the remedy if the arguments aren't just the batch.
+        wrapped(input=first).sum().backward()
+        torch.testing.assert_close(wrapped.module.bias.grad, torch.full((3,), 0.5).double())
     wrapped = wrap("same")
     with torch.no_grad():
         wrapped(DATA[rank])

@@ -935,19 +935,70 @@ def test_state_that_one_rank_cannot_save_raises_on_all(victim: int, tmp_path: Pa
     assert names(tmp_path) == ["last.ckpt"]
 
 
-def test_file_that_a_rank_names_is_not_ignored_silently(tmp_path: Path) -> None:
-    def program(adapter: Adapter) -> None:
-        exchange = Exchange(Ring, adapter)
-        path = tmp_path / f"{exchange.rank}.pt"
-        own = {"weight": torch.full((1, 1), float(exchange.rank))}
-        torch.save({"model": own}, path)
+def test_each_replica_loads_its_own_file(tmp_path: Path) -> None:
+    def program(adapter: Adapter, axis: str | None, names: str) -> float:
+        exchange = Exchange(Mesh((2, 2), axes=("replica", "data")), adapter)
         model = nn.Linear(1, 1, bias=False)
-        independent_replicas(model, exchange, init_sync=False).load(path, {"model": model})
-        model.load_state_dict(torch.load(path)["model"])
-        assert model.weight.item() == exchange.rank
+        local_params = independent_replicas(model, exchange, axis=axis, init_sync=False)
+        local_params.load(tmp_path / names[exchange.rank], {"model": model})
+        return model.weight.item()
 
-    with pytest.warns(UserWarning, match=r"rank 1 was given .*1\.pt, but will load"):
-        simulate(2, program)
+    for index in range(4):
+        torch.save({"model": {"weight": torch.full((1, 1), float(index))}}, tmp_path / str(index))
+    assert simulate(4, program, None, "0123") == [0, 1, 2, 3]
+    assert simulate(4, program, "replica", "0022") == [0, 0, 2, 2]
+    with pytest.raises(CheckpointError, match="rank 2 was given a different file"):
+        simulate(4, program, "replica", "0023")
+    with pytest.raises((FileNotFoundError, CheckpointError), match=r"FileNotFoundError|x$"):
+        simulate(4, program, None, "012x")
+
+
+@pytest.mark.parametrize("is_independent", [False, True])
+def test_missing_file_or_copy_loads_the_same_checkpoint(
+    is_independent: bool, tmp_path: Path
+) -> None:
+    """A file name can include a per-rank metric, and each rank may download its own copy."""
+
+    def program(adapter: Adapter, names: str | None) -> float:
+        model = nn.Linear(1, 1, bias=False)
+        nn.init.constant_(model.weight, -1 if names else adapter.rank)
+        exchange = Exchange(Ring, adapter)
+        if is_independent:
+            local_params = independent_replicas(model, exchange, init_sync=False)
+        else:
+            local_params = rank_local(model, exchange, "weight", samples="own")
+        if names is None:
+            local_params.save(tmp_path / "a", {"model": model})
+        else:
+            local_params.load(tmp_path / names[adapter.rank], {"model": model})
+        return model.weight.item()
+
+    simulate(3, program, None)
+    (tmp_path / "b").write_bytes((tmp_path / "a").read_bytes())
+    assert simulate(3, program, "abx") == [0, 1, 2]
+
+
+def test_shards_cannot_load_different_files(tmp_path: Path) -> None:
+    def program(adapter: Adapter) -> float:
+        path = tmp_path / f"{adapter.rank}.pt"
+        saved, _ = marked_layer(adapter, 1.0)
+        torch.save({"model": saved.state_dict()}, path)
+        model, local_params = marked_layer(adapter, 7.0)
+        with pytest.raises(CheckpointError, match=r"given .*1\.pt, but rank 0 .* torch\.load"):
+            local_params.load(path, {"model": model})
+        model.load_state_dict(torch.load(path)["model"])
+        return model.bias.item() - saved.bias.item()
+
+    assert simulate(2, program) == [0, 0]
+
+
+@pytest.mark.ranks(2)
+def test_replicas_are_not_all_replaced_by_the_first() -> None:
+    model = nn.Linear(1, 1, bias=False)
+    independent_replicas(model, Exchange(Ring, RawDDPAdapter()), init_sync=False)
+    weights = {"by_shard": {i: torch.full((1, 1), float(i)) for i in range(3)}, "num_shards": 3}
+    with pytest.raises(CheckpointError, match="a different weight for each of 3 shards"):
+        model.load_state_dict({"weight": weights})
 
 
 def test_path_may_be_a_url(tmp_path: Path) -> None:

@@ -19,7 +19,7 @@ from adapters.lightning import LightningAdapter, RankLocalMixin
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Mesh, Ring, rank_local
 from collectives._training.initial_values import buffer_checksums
-from collectives.errors import ArgumentError, CheckpointError
+from collectives.errors import ArgumentError, CheckpointError, ExchangeMismatch
 from collectives.nn import local_shard
 from collectives.testing import simulate
 from tests.support.docs import advice_for
@@ -85,7 +85,8 @@ def test_buffer_warns_once_whatever_overwrites_it(rank: int) -> None:
 
     marked = Buffered(own=torch.ones(1))
     rank_local(marked, marked.exchange, "own", samples="own")
-    assert count(marked) == (rank == 0)
+    with pytest.raises(ExchangeMismatch, match="the buffers mask differ"):
+        count(marked)
     assert count(Buffered().requires_grad_(False), limit_train_batches=0) == (rank == 0)
     assert count(Buffered(), strategy=DDPStrategy(init_sync=False)) == (rank == 0)
     if "forward_sync_buffers" in inspect.signature(nn.parallel.DistributedDataParallel).parameters:

@@ -513,18 +513,15 @@ def test_buffer_that_a_shard_registers_later_is_local(rank: int) -> None:
 
 
 @pytest.mark.ranks(2, timeout=100)
-def test_tensors_that_differ_but_are_not_named_warn(rank: int) -> None:
+def test_frozen_parameter_that_differs_but_is_not_named_raises(rank: int) -> None:
     class Teaching(Module):
         def on_train_start(self) -> None:
             self.get_parameter("teacher.bias").fill_(rank)
 
     module = Teaching(EXPERTS, shard=(rank, 2))
-    module.register_buffer("classes", torch.tensor(rank))
     module.teacher = linear(0).requires_grad_(False)
-    with library_warnings() as messages:
+    with pytest.raises(ExchangeMismatch, match=r"ranks \(teacher\.bias\).*names to rank_local"):
         make_trainer().fit(module, loader(rank))
-    expected = ["the buffers classes differ", "differ across ranks (teacher.bias)"][: 2 - 2 * rank]
-    assert all(text in message for text, message in zip(expected, messages, strict=True))
 
 
 @pytest.mark.slow
@@ -614,20 +611,6 @@ def test_trained_replicas_are_not_synchronized_again(rank: int) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.ranks(2, timeout=100)
-def test_clipping_by_one_ranks_norm_warns(rank: int) -> None:
-    class Clipping(Module):
-        def on_before_optimizer_step(self, _optimizer: object) -> None:
-            nn.utils.clip_grad_norm_(self.parameters(), CLIP)
-
-    with library_warnings() as messages:
-        make_trainer(max_epochs=3).fit(Clipping(EXPERTS), loader(rank))
-    # One comes early, and one at the end.
-    assert len(messages) == (2 if rank == 0 else 0)
-    assert all("shared parameters differ across ranks" in message for message in messages)
-
-
-@pytest.mark.slow
 @pytest.mark.ranks(2, 3, timeout=100)
 @pytest.mark.parametrize("placeholder", ["constant", "times zero"])
 def test_pipeline_whose_loss_is_on_one_rank_warns(
@@ -657,11 +640,9 @@ def test_initial_weights_of_replicas(rank: int, tmp_path: Path) -> None:
         return trainer, module.get_parameter("net.0.bias")
 
     torch.manual_seed(2**40 + rank)  # An unseeded process has such a seed.
-    with library_warnings() as messages:
-        trainer, bias = start(None)
-    assert_same(bias, linear(rank).bias)
-    assert len(messages) == (rank == 0)
-    assert all("Pass init_sync=True" in message for message in messages)
+    with pytest.raises(ArgumentError, match="Pass init_sync=True"):
+        start(None)
+    trainer, _ = start(False)
     trainer.save_checkpoint(tmp_path / "start.ckpt")
     assert_same(start(False)[1], linear(rank).bias)
     assert_same(start(True)[1], linear(0).bias)
