@@ -248,7 +248,7 @@ def test_same_applies_to_fabrics_loaders(rank: int, world_size: int) -> None:
         with pytest.raises(ExchangeMismatch, match=message):
             fabric.setup_dataloaders(loader)
 
-    axes = axis or exchange.topology.axes
+    axes = axis or "ring"
     sampler: Any = distributed_sampler(DATA, exchange, replicate=axes, shuffle=False)
     for x in fabric.setup_dataloaders(DataLoader(DATA, 2, sampler=sampler)):
         with torch.no_grad():
