@@ -77,6 +77,11 @@ class Handshake:
             self._step = 0  # The step was already compared in the forward exchange.
             self._forward_numbers = forward.sequence_numbers
             self._pass_kind = NO_FORWARD
+        self._num_earlier = 0
+        # Repeats aren't counted, because a rank that had no peers may have no reason to recompute.
+        if call.series is not None and self._pass_kind != REPEATED:
+            advance = call.plan.is_counted and call.description.phase == "forward"
+            self._num_earlier = self._sequence.position_in_series(call.series, advance=advance)
         self._activity.start_exchange(self.label, is_new=forward is None)
 
     def _label_forward(self) -> Label:
@@ -111,7 +116,8 @@ class Handshake:
             if peer not in self._sequence.last_sent:
                 self._connect(peer)
             number = self._numbers[peer] = self._sequence.count_envelope(peer)
-            key = make_key(self._forward_numbers.get(peer, self._pass_kind), number, self._step)
+            forward = self._forward_numbers.get(peer, self._pass_kind)
+            key = make_key(forward, number, self._step, self._num_earlier)
             header = route.header(key, label.number, self._position, bits[peer])
             inline = [inputs[i] for i in route.outgoing.inline]
             host.send_envelope(peer, header, inline, label, is_async=self.is_async)

@@ -389,7 +389,7 @@ COMMON: dict[str, Sequence[Odd]] = {
     "src": [Error(1, OPTIONS)],
     "dst": [Error(1, OPTIONS)],
     "periodic": [Error(lambda inputs: not inputs.periodic, TOPOLOGY)],
-    "offset": [Error(-1, OPTIONS, on=["ring", "mesh"]), Limit(-1, PEERS), Limit(0, PEERS)],
+    "offset": [Error(-1, OPTIONS), Error(0, "number of earlier shift exchanges differs")],
     "pairs": [Error(rotation(-1), OPTIONS, on=["ring", "line", "mesh"]), Limit([], PEERS)],
     "width": [Error(2, OPTIONS), Error(0, OPTIONS), Error((0, 1), OPTIONS), Harmless((1, 1))],
     "mode": [Error("replicate", f"mode|{TOPOLOGY}")],
