@@ -10,7 +10,7 @@ from __future__ import annotations
 import time
 from contextlib import suppress
 from io import SEEK_END, BytesIO
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import torch
 
@@ -19,7 +19,12 @@ from .._protocol.description import CallPosition, Label
 from .._protocol.envelope import NO_FORWARD, REPEATED, encode_position, make_key
 from .._protocol.transport import memory_of
 from .._utils.call_site import find_call_site
-from .._utils.torch_internals import inside_backward, inside_checkpoint, inside_reentrant_checkpoint
+from .._utils.torch_internals import (
+    inside_backward,
+    inside_checkpoint,
+    inside_reentrant_checkpoint,
+    running_node,
+)
 from .gradient_flow import NO_GRAD, loses_gradient, lost_gradient_error
 
 if TYPE_CHECKING:
@@ -207,6 +212,11 @@ class Handshake:
         self.deadline += seconds
 
 
+def record_checkpointed_call(node: Any, call: Call) -> None:
+    """Store a call on its reentrant checkpoint's autograd node, so we can recognize the repeat."""
+    node.metadata[call.description.without_tensors()] = True
+
+
 def _pass_kind_in_backward(call: Call) -> int:
     """Return how to tag the envelopes of an exchange that runs during a backward pass.
 
@@ -219,4 +229,7 @@ def _pass_kind_in_backward(call: Call) -> int:
     # hook.
     if call.grad or torch.is_grad_enabled() or inside_checkpoint() or inside_reentrant_checkpoint():
         return REPEATED
+    node: Any = running_node()
+    if node is not None and call.description.without_tensors() in node.metadata:
+        return REPEATED  # A hand-written checkpoint is repeating a call under no_grad.
     return NO_FORWARD  # A call from a hook may match one that another rank makes after backward.
