@@ -70,18 +70,19 @@ class Handshake:
         self._sequence = call.communicator.sequence
         # The label shares this dict, which is filled in as each envelope is sent.
         self._numbers: dict[int, int] = {}
+        self._pass_kind = NO_FORWARD
 
         if forward is None:
             self.label = self._label_forward()
             self._position, self._step = encode_position(self.label.position)
             self._forward_numbers = call.communicator.step.backward_of  # Set by BackwardScope.
-            self._pass_kind = _pass_kind_in_backward(call) if inside_backward() else NO_FORWARD
+            if inside_backward():
+                self._pass_kind = _pass_kind_in_backward(call, self.label)
         else:
             self.label = self._label_backward(forward)
             self._position, _ = encode_position(self.label.position)
             self._step = 0  # The step was already compared in the forward exchange.
             self._forward_numbers = forward.sequence_numbers
-            self._pass_kind = NO_FORWARD
         self._num_earlier = 0
         # Repeats aren't counted, because a rank that had no peers may have no reason to recompute.
         if call.series is not None and self._pass_kind != REPEATED:
@@ -212,12 +213,17 @@ class Handshake:
         self.deadline += seconds
 
 
-def record_checkpointed_call(node: Any, call: Call) -> None:
+def record_checkpointed_call(node: Any, label: Label) -> None:
     """Store a call on its reentrant checkpoint's autograd node, so we can recognize the repeat."""
-    node.metadata[call.description.without_tensors()] = True
+    node.metadata[_call_key(label)] = True
 
 
-def _pass_kind_in_backward(call: Call) -> int:
+def _call_key(label: Label) -> object:
+    # The line tells a repeat from a Function's backward that sends gradients with the same options.
+    return label.description.without_tensors(), str(label.call_site)
+
+
+def _pass_kind_in_backward(call: Call, label: Label) -> int:
     """Return how to tag the envelopes of an exchange that runs during a backward pass.
 
     An exchange that's rerun by an activation checkpoint is tagged ``REPEATED``, so it can't be
@@ -230,6 +236,6 @@ def _pass_kind_in_backward(call: Call) -> int:
     if call.grad or torch.is_grad_enabled() or inside_checkpoint() or inside_reentrant_checkpoint():
         return REPEATED
     node: Any = running_node()
-    if node is not None and call.description.without_tensors() in node.metadata:
+    if node is not None and node.metadata and _call_key(label) in node.metadata:
         return REPEATED  # A hand-written checkpoint is repeating a call under no_grad.
     return NO_FORWARD  # A call from a hook may match one that another rank makes after backward.

@@ -123,3 +123,27 @@ def test_a_hook_on_a_checkpoint_matches_a_call_after_backward() -> None:
             return sums or [ring.all_reduce(torch.ones(1))]
 
     assert simulate(2, program) == [[2], [2]]
+
+
+def test_a_function_that_sends_its_gradient_matches_a_call_after_backward() -> None:
+    class Swap(torch.autograd.Function):
+        @staticmethod
+        def forward(ctx: Any, swap: Block, x: Tensor) -> Tensor:
+            ctx.swap = swap
+            return swap(x)
+
+        @staticmethod
+        def backward(ctx: Any, gradient: Tensor) -> tuple[None, Tensor]:
+            return None, ctx.swap(gradient)
+
+    def program(adapter: Adapter) -> Tensor | None:
+        ring = Exchange(Ring, adapter)
+        x = torch.tensor(3.0, requires_grad=True)
+        if ring.rank == 0:
+            Swap.apply(ring.shift, x).backward()
+        else:
+            with torch.no_grad():
+                ring.shift(2 * ring.shift(x))
+        return x.grad
+
+    assert simulate(2, program) == [6, None]
