@@ -62,7 +62,7 @@ def halo_reduce(exchange: Exchange, x: Tensor, width: int) -> Tensor:
 OPERATIONS = {
     "shift": Operation(Ring(2), lambda e, x, k: e.shift(x, k)[0, 0]),
     "async": Operation(Ring(2), lambda e, x, k: e.shift(x, k, async_op=True).wait()[0, 0]),
-    "pytree": Operation(Ring(2), lambda e, x, k: e.shift([x, "text"], k)[0][0, 0]),
+    "pytree": Operation(Ring(2), lambda e, x, k: e.shift((x, "text"), k)[0][0, 0]),
     "number": Operation(Ring(2), lambda e, x, k: torch.tensor(e.shift(x[0, 0].item(), k))),
     "discover": Operation(Ring(2), lambda e, x, k: e.shift(x, k, shapes="discover")[0, 0]),
     "vmap": Operation(Ring(2), lambda e, x, k: torch.vmap(partial(e.shift, offset=k))(x)[0, 0]),
@@ -173,7 +173,7 @@ def test_ranks_split_a_call_into_different_numbers_of_exchanges() -> None:
         trees = ["long" * 10_000, torch.ones(1), None, None]
         discovered = line.shift(trees[line.rank], shapes="discover")
         sent = None if line.rank else torch.ones(1)
-        like = torch.ones(1) if line.rank == 1 else {}
+        like: Any = torch.ones(1) if line.rank == 1 else {}
         line.shift({} if sent is None else sent, like=like)
         return [discovered, line.shift(line.rank)]
 
@@ -183,7 +183,7 @@ def test_ranks_split_a_call_into_different_numbers_of_exchanges() -> None:
 
 @pytest.mark.parametrize("use_reentrant", [False, True])
 def test_a_rank_without_peers_does_not_recompute_its_checkpoint(use_reentrant: bool) -> None:
-    def program(adapter: Adapter) -> Tensor | None:
+    def program(adapter: Adapter) -> Any:
         line = Exchange(Ring(3, periodic=False), adapter)
         x = torch.tensor(line.rank + 1.0, requires_grad=True)
         far = checkpoint(lambda x: line.shift(x, 2).square(), x, use_reentrant=use_reentrant)

@@ -34,6 +34,8 @@ class Recompute(torch.autograd.Function):
         return None, x.grad
 
 
+hand_written: Callable[..., Any] = Recompute.apply
+
 SUMS: dict[str, Callable[[Exchange, Tensor], Tensor]] = {
     "floats": lambda ring, x: ring.all_reduce(x),
     "integers": lambda ring, x: ring.all_reduce(x.long()),
@@ -70,7 +72,7 @@ def train(
 @pytest.mark.parametrize("name", SUMS)
 def test_ranks_repeat_a_call_in_different_steps(name: str) -> None:
     with pytest.raises(ExchangeMismatch, match="only some ranks recompute") as caught:
-        simulate(2, partial(train, takes_turns=True), Recompute.apply, name)
+        simulate(2, partial(train, takes_turns=True), hand_written, name)
     assert "Use checkpoint(..., use_reentrant=False)" in str(caught.value)
     assert "detach a call's input instead of using torch.no_grad()" in str(caught.value)
 
@@ -84,7 +86,7 @@ def test_following_the_hint(name: str) -> None:
 
 @pytest.mark.parametrize("name", SUMS)
 def test_all_ranks_repeat_a_call(name: str) -> None:
-    assert simulate(2, partial(train, takes_turns=False), Recompute.apply, name) == [[3, 23]] * 2
+    assert simulate(2, partial(train, takes_turns=False), hand_written, name) == [[3, 23]] * 2
 
 
 def test_a_functional_call_and_its_hint() -> None:
@@ -97,7 +99,7 @@ def test_a_functional_call_and_its_hint() -> None:
         gradients = []
         for step in range(2):
             x = torch.tensor(10.0 * step + adapter.rank + 1, requires_grad=True)
-            y = Recompute.apply(block, x)
+            y = hand_written(block, x)
             loss = y if step == adapter.rank else x
             if uses_output:
                 loss = loss + 0 * y.sum()
@@ -114,7 +116,7 @@ def test_a_hook_on_a_checkpoint_matches_a_call_after_backward() -> None:
     def program(adapter: Adapter) -> list[Tensor]:
         ring = Exchange(Ring, adapter)
         x = torch.ones(1, requires_grad=True)
-        y = Recompute.apply(lambda x: x * ring.shift(x.detach()), x)
+        y = hand_written(lambda x: x * ring.shift(x.detach()), x)
         sums = []
         if ring.rank == 0:
             y.grad_fn.register_hook(lambda *_: sums.append(ring.all_reduce(torch.ones(1))))
@@ -140,7 +142,7 @@ def test_a_function_that_sends_its_gradient_matches_a_call_after_backward() -> N
         ring = Exchange(Ring, adapter)
         x = torch.tensor(3.0, requires_grad=True)
         if ring.rank == 0:
-            Swap.apply(ring.shift, x).backward()
+            Swap.apply(ring.shift, x).backward()  # type: ignore[no-untyped-call]
         else:
             with torch.no_grad():
                 ring.shift(2 * ring.shift(x))
