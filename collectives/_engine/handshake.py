@@ -10,7 +10,7 @@ from __future__ import annotations
 import time
 from contextlib import suppress
 from io import SEEK_END, BytesIO
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import torch
 
@@ -19,7 +19,12 @@ from .._protocol.description import CallPosition, Label
 from .._protocol.envelope import NO_FORWARD, REPEATED, encode_position, make_key
 from .._protocol.transport import memory_of
 from .._utils.call_site import find_call_site
-from .._utils.torch_internals import inside_backward, inside_checkpoint, inside_reentrant_checkpoint
+from .._utils.torch_internals import (
+    inside_backward,
+    inside_checkpoint,
+    inside_reentrant_checkpoint,
+    running_node,
+)
 from .gradient_flow import NO_GRAD, loses_gradient, lost_gradient_error
 
 if TYPE_CHECKING:
@@ -65,18 +70,24 @@ class Handshake:
         self._sequence = call.communicator.sequence
         # The label shares this dict, which is filled in as each envelope is sent.
         self._numbers: dict[int, int] = {}
+        self._pass_kind = NO_FORWARD
 
         if forward is None:
             self.label = self._label_forward()
             self._position, self._step = encode_position(self.label.position)
             self._forward_numbers = call.communicator.step.backward_of  # Set by BackwardScope.
-            self._pass_kind = _pass_kind_in_backward(call) if inside_backward() else NO_FORWARD
+            if inside_backward():
+                self._pass_kind = _pass_kind_in_backward(call, self.label)
         else:
             self.label = self._label_backward(forward)
             self._position, _ = encode_position(self.label.position)
             self._step = 0  # The step was already compared in the forward exchange.
             self._forward_numbers = forward.sequence_numbers
-            self._pass_kind = NO_FORWARD
+        self._num_earlier = 0
+        # Repeats aren't counted, because a rank that had no peers may have no reason to recompute.
+        if call.series is not None and self._pass_kind != REPEATED:
+            advance = call.plan.is_counted and call.description.phase == "forward"
+            self._num_earlier = self._sequence.position_in_series(call.series, advance=advance)
         self._activity.start_exchange(self.label, is_new=forward is None)
 
     def _label_forward(self) -> Label:
@@ -111,7 +122,8 @@ class Handshake:
             if peer not in self._sequence.last_sent:
                 self._connect(peer)
             number = self._numbers[peer] = self._sequence.count_envelope(peer)
-            key = make_key(self._forward_numbers.get(peer, self._pass_kind), number, self._step)
+            forward = self._forward_numbers.get(peer, self._pass_kind)
+            key = make_key(forward, number, self._step, self._num_earlier)
             header = route.header(key, label.number, self._position, bits[peer])
             inline = [inputs[i] for i in route.outgoing.inline]
             host.send_envelope(peer, header, inline, label, is_async=self.is_async)
@@ -201,7 +213,17 @@ class Handshake:
         self.deadline += seconds
 
 
-def _pass_kind_in_backward(call: Call) -> int:
+def record_checkpointed_call(node: Any, label: Label) -> None:
+    """Store a call on its reentrant checkpoint's autograd node, so we can recognize the repeat."""
+    node.metadata[_call_key(label)] = True
+
+
+def _call_key(label: Label) -> object:
+    # The line tells a repeat from a Function's backward that sends gradients with the same options.
+    return label.description.without_tensors(), str(label.call_site)
+
+
+def _pass_kind_in_backward(call: Call, label: Label) -> int:
     """Return how to tag the envelopes of an exchange that runs during a backward pass.
 
     An exchange that's rerun by an activation checkpoint is tagged ``REPEATED``, so it can't be
@@ -213,4 +235,7 @@ def _pass_kind_in_backward(call: Call) -> int:
     # hook.
     if call.grad or torch.is_grad_enabled() or inside_checkpoint() or inside_reentrant_checkpoint():
         return REPEATED
+    node: Any = running_node()
+    if node is not None and node.metadata and _call_key(label) in node.metadata:
+        return REPEATED  # A hand-written checkpoint is repeating a call under no_grad.
     return NO_FORWARD  # A call from a hook may match one that another rank makes after backward.
