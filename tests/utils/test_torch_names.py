@@ -61,6 +61,7 @@ def test_the_node_of_a_leaf() -> None:
         "variable",
         dir(torch.autograd.graph.get_gradient_edge(x).node),
         "_engine.autograd.none_grads:propagate_none_grads",
+        "_engine.autograd.masks:_key",
         "_engine.autograd.fsdp:_find_usages",
         "_engine.autograd.join:is_constant",
         "_engine.skipped_backward:_input_leaves",

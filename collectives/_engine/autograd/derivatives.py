@@ -13,7 +13,7 @@ from ..._utils.torch_internals import transforms_active
 from ..arguments import have_storage
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Container, Sequence
 
     from ..._protocol.plan import Spec
     from ..call import Call
@@ -51,6 +51,11 @@ def zeros_for_none_grads(
         torch.zeros(spec.shape, dtype=spec.dtype, device=device) if x is None else x
         for spec, x in zip(specs, values, strict=True)
     ]
+
+
+def none_at(indices: Container[int], values: Sequence[Tensor | None]) -> list[Tensor | None]:
+    """Replace the values at these indices with ``None``."""
+    return [None if i in indices else x for i, x in enumerate(values)]
 
 
 def check_not_vectorized(call: Call, values: Sequence[Tensor | None]) -> None:

@@ -7,6 +7,12 @@ exist locally. They would either hang or silently sum gradients from different p
 To prevent that, we give their parameters zeros instead of ``None``. We insert the zeros at the
 parameter rather than at the exchange, because a non-finite derivative anywhere in between would
 turn them into NaN.
+
+For the same reason, custom Functions need a guard. These include compiled graphs and reentrant
+checkpoints. If a Function only leads to unused results, a single process never runs its backward,
+but ``join`` does, and autograd passes it zeros instead of ``None``. We call its node *idle*. It
+still has to run, since it may communicate, but the guard discards what it returns unless it got a
+gradient from another rank.
 """
 
 from __future__ import annotations
@@ -17,21 +23,32 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor
 
+from ..._utils.capture import is_capturing
 from ..._utils.torch_internals import (
     forward_ad_active,
+    function_module,
     is_hook_node,
+    is_plain_backward,
     is_sharded_parameter,
     is_sparse_embedding_node,
     is_to_local_node,
+    pytree,
+    running_node,
     transforms_active,
 )
+from ..arguments import are_plain
+from ..order import TOKEN_SHAPE
+from .derivatives import none_at
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
     from ..._protocol.plan import Spec
 
 _VISITED = "collectives.visited"
+_GUARD = "collectives.guard"
+# Our own Functions already handle None, and ZeRO stage 3 relies on the zeros from its Functions.
+_UNGUARDED = ("collectives._engine", "collectives.parallel.sharded", "deepspeed.runtime.zero")
 
 
 def propagate_none_grads(ctx: Any) -> None:
@@ -54,16 +71,106 @@ def propagate_none_grads(ctx: Any) -> None:
                 continue
             stack.append(node)
             # Pass None through the identity nodes that FSDP2 and module backward hooks insert.
-            # Other custom Functions still get zeros, because their backward may communicate.
             if is_hook_node(node):
                 node.set_materialize_grads(False)
             elif is_to_local_node(node):
                 # Turn None into zeros at DTensor.to_local's node, which wraps them in a DTensor.
                 # DTensor's other Functions would fail if they were given plain zero tensors.
                 node.set_materialize_grads(True)
+            else:
+                add_guard(node)
             leaf = getattr(node, "variable", None)
             if isinstance(leaf, torch.nn.Parameter) and is_sharded_parameter(leaf):
                 node.register_prehook(partial(_fill_none_grad, leaf))
+
+
+def add_guard(node: Any) -> None:
+    """If ``node`` belongs to a custom Function that may get zeros for ``None``, guard it."""
+    module = function_module(node)
+    if module is None or module.startswith(_UNGUARDED):
+        return
+    if _GUARD not in node.metadata and not hasattr(node, "chain_position"):
+        guard = node.metadata[_GUARD] = Guard()
+        node.register_prehook(guard.before_backward)
+        node.register_hook(guard.after_backward)
+
+
+def running_guard() -> Guard:
+    """Return the running autograd node's guard, or one that has no effect if it has none."""
+    node = running_node()
+    return Guard() if node is None else node.metadata.get(_GUARD, Guard())
+
+
+class Guard:
+    """Replaces a custom Function's gradients with ``None`` if they only come from zeros."""
+
+    def __init__(self) -> None:
+        self._is_idle = False
+        self._dropped: set[int] = set()
+
+    def before_backward(self, gradients: Sequence[Tensor | None]) -> None:
+        """Check whether the node is idle."""
+        has_gradient = any(x is not None and x.shape != TOKEN_SHAPE for x in gradients)
+        # A CUDA graph can't depend on the gradients' values.
+        self._is_idle = not has_gradient and not is_capturing()
+        self._dropped.clear()
+        node: Any = running_node()
+        if self._is_idle and hasattr(node, "run_function"):
+            # A reentrant checkpoint accumulates its parameters' gradients in a nested backward
+            # pass, so that pass also has to start from None.
+            node.run_function = partial(self._recompute, node.run_function)
+
+    def _recompute(self, function: Callable[..., object], *args: object) -> object:
+        outputs = function(*args)
+        if not self._is_idle:
+            return outputs
+        return pytree.tree_map_only(Tensor, partial(_Unused.apply, self), outputs)
+
+    def stand_for_none(self, gradients: Sequence[Tensor | None]) -> bool:
+        """Return whether the node is idle and ``gradients`` have nothing from other ranks."""
+        if not self._is_idle:
+            return False
+        # The only values that zeros can lead to are zero and NaN.
+        tensors = [x for x in gradients if x is not None]
+        return are_plain(tensors) and not any(x.detach().nan_to_num().any() for x in tensors)
+
+    def keep_gradients(self) -> None:
+        """Record that the node's gradients are real, even if they're zero or NaN."""
+        self._is_idle = False
+
+    def drop(self, indices: Sequence[int]) -> None:
+        """Replace the gradients for these of the node's ``next_functions`` with ``None``."""
+        self._dropped.update(indices)
+
+    def after_backward(self, gradients: Sequence[Tensor | None], _: object) -> tuple[Any, ...]:
+        """Return the gradients that the node should pass on."""
+        if self.stand_for_none(gradients):
+            self.drop(range(len(gradients)))
+        kept = none_at(self._dropped, gradients)
+        node: Any = running_node()
+        edges = zip(kept, node.next_functions, strict=True)
+        if any(x is None and parent is not None for x, (parent, _) in edges):
+            propagate_none_grads(node)
+        return tuple(kept)
+
+
+class _Unused(torch.autograd.Function):
+    """An identity function that turns the zeros from an idle checkpoint back into ``None``."""
+
+    @staticmethod
+    def forward(ctx: Any, guard: Guard, x: Tensor) -> Tensor:
+        ctx.guard = guard
+        return x.detach()
+
+    @staticmethod
+    def backward(ctx: Any, zeros: Tensor) -> tuple[None, Tensor | None]:
+        if not is_plain_backward():
+            # A hand-written checkpoint that calls torch.autograd.grad may not allow None. It
+            # returns all of its gradients, so the guard will discard them.
+            return None, zeros
+        ctx.guard.keep_gradients()  # Any gradient in this pass comes from another rank.
+        propagate_none_grads(ctx)
+        return None, None
 
 
 def replace_placeholders(
@@ -80,10 +187,12 @@ def replace_placeholders(
     ]
     if transforms_active() or forward_ad_active():
         return tensors
-    return list(_Replace.apply(tensors, *placeholders))  # type: ignore[no-untyped-call]
+    return list(Replace.apply(tensors, *placeholders))  # type: ignore[no-untyped-call]
 
 
-class _Replace(torch.autograd.Function):
+class Replace(torch.autograd.Function):
+    """Returns ``tensors``, and keeps ``placeholders`` in the graph without a gradient."""
+
     @staticmethod
     def forward(ctx: Any, tensors: list[Tensor], *placeholders: Tensor) -> tuple[Tensor, ...]:
         ctx.set_materialize_grads(False)
