@@ -115,6 +115,8 @@ class Masks:
     def _mask(
         self, sources: Sources, gradients: Sequence[Tensor | None], _: object
     ) -> tuple[Tensor | None, ...]:
+        if _passes.get(backward_pass_id()) is not self:  # A later pass through a retained graph.
+            return tuple(gradients)
         node: Any = running_node()
         masked = list(gradients)
         for i, (x, (parent, _)) in enumerate(zip(gradients, node.next_functions, strict=True)):
@@ -144,9 +146,11 @@ def _drop_unless(flag: Tensor, indices: list[int], num_inputs: int) -> None:
 
     ``indices`` and ``num_inputs`` only count the inputs that require grad.
     """
-    node: Any = running_node()
+    node = running_node()
+    if flag or node is None:
+        return
     edges = [i for i, (parent, _) in enumerate(node.next_functions) if parent is not None]
-    if not flag and len(edges) == num_inputs:
+    if len(edges) == num_inputs:
         running_guard().drop([edges[i] for i in indices])
 
 
