@@ -159,6 +159,19 @@ def test_idle_function_may_communicate(rank: int) -> None:
     assert gradient(w) == [1, 1]
 
 
+@pytest.mark.slow
+@pytest.mark.ranks(3)
+def test_megatron_style_functions_that_only_feed_unused_results() -> None:
+    def encode(x: Tensor, w: Tensor) -> Tensor:
+        return functional.all_reduce(functional.sum_gradient(x * w), same_loss=True)
+
+    ring = Exchange(Ring, RawDDPAdapter())
+    w = parameter(ring)
+    ring.all_gather(encode(torch.full_like(w, torch.nan), w))
+    ring.join(parameter(ring).sum()).backward()
+    assert gradient(w) is None
+
+
 # ---- exchanges inside a compiled graph -----------------------------------------------------------
 
 METRICS: dict[str, Callable[[Exchange, Tensor], Any]] = {
@@ -276,6 +289,32 @@ def test_accelerator() -> None:
     for encode in ENCODERS.values():
         check_encoder(Exchange(Ring, RawDDPAdapter()), encode)
     check_compiled("aot_eager")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("verify", [True, False])
+@accelerator.ranks(2, timeout=240)
+def test_flags_need_no_host_sync(rank: int, verify: bool) -> None:
+    """Without verification, the step can also be captured in a CUDA graph."""
+    line = Exchange(Ring(2, periodic=False), RawDDPAdapter(), verify=verify)
+    torch.cuda.set_stream(torch.cuda.Stream())
+    send = torch.compile(lambda w: line.shift(w.sqrt()).sum(), backend="aot_eager", fullgraph=True)
+    w = parameter(line, 1 - rank)
+
+    def step() -> None:
+        w.grad = None
+        line.join(send(w)).backward()
+
+    step()
+    with accelerator.host_syncs() as syncs:
+        step()
+    assert not syncs
+    if not verify:
+        graph = torch.cuda.CUDAGraph()
+        with torch.cuda.graph(graph, stream=torch.cuda.current_stream()):
+            step()
+        graph.replay()
+    assert gradient(w) == (None if rank else [0.5, 0.5])
 
 
 @pytest.mark.slow
