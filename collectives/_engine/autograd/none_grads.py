@@ -97,7 +97,7 @@ def add_guard(node: Any) -> None:
 
 def running_guard() -> Guard:
     """Return the running autograd node's guard, or one that has no effect if it has none."""
-    node = running_node()
+    node: Any = running_node()
     return Guard() if node is None else node.metadata.get(_GUARD, Guard())
 
 

@@ -382,6 +382,6 @@ def test_functional_with_create_graph(rank: int, world_size: int, hops: int) -> 
         y = functional.shift(y, periodic=False)
     loss = y.pow(2).sum() + w.sum()
     (first,) = torch.autograd.grad(loss, w, create_graph=True)
-    first.sum().backward()  # type: ignore[no-untyped-call]
+    first.sum().backward()
     assert first.tolist() == [4 * arrives + 1] * 2
     assert gradient(w) == ([12, 12] if arrives else None)
