@@ -695,7 +695,7 @@ def check_in_flight(ring: Exchange, owner: Any, name: str, payload: str, slow_ra
         inputs = [[(base + 50 * n + i).requires_grad_() for i in range(count)] for n in range(3)]
         started = []
         for xs in inputs:
-            tree = xs if owner is ring else xs[0]
+            tree = tuple(xs) if owner is ring else xs[0]
             started.append(call_by_name(owner, name, ring.size, tree, async_op=async_op))
             if async_op:
                 lag()

@@ -84,8 +84,8 @@ def check_encoder(exchange: Exchange, encode: Encoder) -> None:
 
     w, head = parameter(exchange, 0), parameter(exchange)
     ones = torch.ones_like(w)
-    exchange.all_reduce(encode(ones, w.square().mean().sqrt()))  # An RMSE of 0.
-    exchange.all_reduce(encode(ones, head))
+    _ = exchange.all_reduce(encode(ones, w.square().mean().sqrt()))  # An RMSE of 0.
+    _ = exchange.all_reduce(encode(ones, head))
     exchange.join(w.sum()).backward()
     assert (gradient(w), gradient(head)) == ([1, 1], None)
 
@@ -104,7 +104,7 @@ def test_function_with_an_unused_result_under_create_graph() -> None:
     def program(adapter: Adapter) -> list[float] | None:
         ring = Exchange(Ring, adapter)
         w = parameter(ring)
-        ring.all_reduce(ENCODERS["function"](torch.full_like(w, torch.nan), w))
+        _ = ring.all_reduce(ENCODERS["function"](torch.full_like(w, torch.nan), w))
         (first,) = ring.grad(ring.shift(w).pow(3).sum(), w, create_graph=True)
         assert first is not None
         ring.join(first.sum()).backward()
