@@ -488,7 +488,7 @@ def _report_differences(
         differences = large_differences
         # Padding only gets a warning, since it can give different results with a stochastic model
         # or a different batch width.
-        is_padding = find_padding(selection)
+        is_padding = find_padding(selection) & (exchange.size > 1)
         is_error = exchange.all_reduce(sum(not is_padding[index] for index in differences)) > 0
         count = exchange.all_reduce(len(differences))
     if count == 0:

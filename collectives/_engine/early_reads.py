@@ -7,30 +7,34 @@ so we can only raise an error once it turns out that there are more ranks.
 from __future__ import annotations
 
 import inspect
+import multiprocessing
 import traceback
-from typing import TYPE_CHECKING, Any
-
-import torch.distributed as dist
+import zlib
+from typing import TYPE_CHECKING
 
 from .._utils.reporting import at_rank
 from ..errors import ContextError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from .._runtime.context import Context
-    from .adapter_hooks import AdapterHooks
+
 
 _TRAINER_PACKAGES = ("lightning.pytorch.trainer.", "pytorch_lightning.trainer.")
 
 
+def program_id() -> int:
+    """Return a random number that this process only shares with the ones that it spawns."""
+    return zlib.crc32(multiprocessing.current_process().authkey)
+
+
 def is_called_again() -> bool:
-    """Return whether the caller is a forward pass or a Trainer's hook, which every run repeats."""
+    """Return whether the caller is a step or a Trainer's hook, which every run repeats."""
     for frame, _ in traceback.walk_stack(inspect.currentframe()):
         name = frame.f_code.co_name
         if name == "configure_model":  # Lightning expects this hook to only build the model once.
             return False
-        if name == "forward" or frame.f_globals.get("__name__", "").startswith(_TRAINER_PACKAGES):
+        is_step = name == "forward" or name.endswith("_step")
+        if is_step or frame.f_globals.get("__name__", "").startswith(_TRAINER_PACKAGES):
             return True
     return False
 
@@ -45,22 +49,3 @@ def check_early_read(site: str, context: Context) -> None:
             " configure_model() or train_dataloader(), or after fabric.launch(). Then create the"
             " model and the Exchange again."
         )
-
-
-def call_and_check(
-    site: str,
-    adapter: AdapterHooks,
-    _target: object,
-    method: Callable[..., object],
-    /,
-    *args: Any,
-    **kwargs: Any,
-) -> object:
-    """Call a method that a framework calls at the start of a run, then :func:`check_early_read`.
-
-    An adapter passes this function to ``override``, with the first two arguments bound.
-    """
-    result = method(*args, **kwargs)
-    if dist.is_initialized():
-        check_early_read(site, adapter.context())
-    return result

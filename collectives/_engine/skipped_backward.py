@@ -57,30 +57,43 @@ def watch_backward(
         receives: The indices of the results whose gradients will be sent back.
         outputs: The outputs of the autograd node that runs its backward.
     """
-    plan = call.plan
-    for j in receives:
-        if plan.receives[j].peer not in (None, call.communicator.rank):
-            return
-    is_symmetric = plan.native and plan.native.name != "broadcast"
-    if is_symmetric or inside_backward() or forward_ad_active():
+    if not _only_sends(call, receives):
         return
     sent = [tensors[i] for i in call.routing.remote_sends if tensors[i].requires_grad]
     nodes = [x.grad_fn for x in outputs if x is not None and x.grad_fn is not None]
     if sent and nodes:
-        nodes[0].register_prehook(_Watch(call, label, sent).stop)
+        watch = _Watch(call, label, sent, roots=[x.grad_fn for x in sent])
+        nodes[0].register_prehook(watch.stop)
+
+
+def watch_compiled_backward(call: Call, label: Label, node: Any) -> None:
+    """Like :func:`watch_backward`, but treat all of a compiled graph's inputs as sent."""
+    if call.routing.remote_sends and _only_sends(call, range(len(call.plan.receives))):
+        node.register_prehook(_Watch(call, label, [], roots=[node]).stop)
+
+
+def _only_sends(call: Call, receives: Sequence[int]) -> bool:
+    plan = call.plan
+    for j in receives:
+        if plan.receives[j].peer not in (None, call.communicator.rank):
+            return False
+    is_symmetric = plan.native and plan.native.name != "broadcast"
+    return not (is_symmetric or inside_backward() or forward_ad_active())
 
 
 class _Watch:
     """The hooks for one exchange. They're removed when its backward runs or its graph is freed."""
 
-    def __init__(self, call: Call, label: Label | None, sent: Sequence[Tensor]) -> None:
+    def __init__(
+        self, call: Call, label: Label | None, sent: Sequence[Tensor], roots: Sequence[Any]
+    ) -> None:
         self._call = call
         self._label = label
         self._is_chained = call.is_chained and label is not None
         hooks = ExitStack()
         self._remove_hooks = weakref.finalize(self, hooks.close)
-        hook = unserializable_hook(partial(_Watch._check, weakref.ref(self)))  # type: ignore[no-untyped-call]
-        for x in {*sent, *self._find_leaves(sent)}:
+        hook = unserializable_hook(partial(_Watch._check, weakref.ref(self)))
+        for x in {*sent, *self._find_leaves(roots)}:
             hooks.callback(x.register_hook(hook).remove)
 
     def stop(self, *_: object) -> None:
@@ -94,18 +107,19 @@ class _Watch:
         chain = self._call.communicator.order.find_chain(self._label.number)
         return self._remove_hooks.alive and chain is not None
 
-    def _find_leaves(self, sent: Sequence[Tensor]) -> list[Tensor]:
-        """Return the leaves behind ``sent``, except in graphs that are already being watched."""
+    def _find_leaves(self, roots: Sequence[Any]) -> list[Tensor]:
+        """Return the leaves behind ``roots``, except in graphs that are already being watched."""
         leaves = []
-        stack: list[Any] = [x.grad_fn for x in sent]
+        stack = list(roots)
         while stack:
             node = stack.pop()
             if node is None:
                 continue
             if hasattr(node, "variable"):
                 leaves.append(node.variable)
-                if not self._is_chained:
-                    # Without a chain, dropping the result frees the graph between here and there.
+                # Without a chain, a pipeline stage that drops the result frees its graph. If it
+                # drops a collective's result, that was only logged.
+                if not (self._is_chained or self._call.plan.collective):
                     node.metadata[_WATCH] = (self, ())
                 continue
             watch, _ = node.metadata.get(_WATCH, (None, None))
@@ -134,6 +148,7 @@ class _Watch:
         raise ExchangeError(
             "an input's gradient would be missing other ranks' contributions, because autograd"
             f" skipped {self._label or call.plan.operation} {at_rank(call.communicator)}. {fix}. If"
-            " you only want the local gradient, compute it before the exchange."
+            " you only want the local gradient, compute it before the exchange. If no loss uses"
+            " the result, send x.detach()."
             f" {see_docs('errors.md#incomplete-gradient')}"
         )

@@ -53,7 +53,8 @@ def compare_batches(
         elif selection.samples == "split" and are_equal and len(by_rank) == placement.num_shards:
             problem = f'ranks {list(by_rank)} got the same first batch, but samples="split"'
             hint = (
-                "Give each rank an equal share of the indices or the stream."
+                "Give each rank an equal share of the indices or the stream. If this is just a"
+                ' warm-up, pass samples="own".'
                 f" {see_docs('errors.md#duplicate-samples')}"
             )
         else:

@@ -156,7 +156,7 @@ def choose_path(exchange: Exchange, paths: list[str], leader: int) -> str:
     other = paths[leader]
     if not _exists(own):
         return next(filter(_exists, [other, paths[0]]), own)
-    if own != other and _exists(other) and _read_bytes(own) != _read_bytes(other):
+    if own != other and _exists(other) and _checksum_file(own) != _checksum_file(other):
         raise rank_error(
             exchange,
             "load_checkpoint",
@@ -174,9 +174,13 @@ def _exists(path: str) -> bool:
     return bool(filesystem.exists(plain_path))
 
 
-def _read_bytes(path: str) -> object:
+def _checksum_file(path: str) -> bytes:
     filesystem, plain_path = url_to_fs(path)
-    return filesystem.cat_file(plain_path)
+    digest = hashlib.sha256()
+    with filesystem.open(plain_path) as file:
+        while block := file.read(2**20):
+            digest.update(block)
+    return digest.digest()
 
 
 # ---- saving --------------------------------------------------------------------------------------

@@ -53,12 +53,13 @@ def check_new_model(selection: Selection, exchange: Exchange) -> None:
             kind=ExchangeMismatch,
         )
     # Other shared parameters may differ for now, because it's normal to rely on DDP's broadcast.
-    checksums = tensor_checksums(_possible_copies(selection))
+    checksums = tensor_checksums(shared_parameters(selection.module))
     differing = find_differing(checksums, exchange)
     if not differing:
         return
     local = set(tensor_checksums(selection.tensors()).values())
-    copies = _union(exchange, [name for name in differing if checksums.get(name) in local])
+    candidates = _possible_copies(selection).keys() & differing
+    copies = _union(exchange, [name for name in candidates if checksums.get(name) in local])
     if copies:
         problem = f"{abbreviate(copies)} would be overwritten with a copy of rank 0's shard"
         raise rank_error(exchange, "rank_local", problem, _COPY_HINT, kind=ExchangeMismatch)

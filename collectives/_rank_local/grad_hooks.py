@@ -19,7 +19,12 @@ from .._training.ddp import needs_ddp, shared_parameters, shared_tensors
 from .._training.initial_values import tensor_checksums
 from .._utils.autograd_graph import protect
 from .._utils.reporting import RankAndSize, at_rank, rank_error, see_docs
-from .._utils.torch_internals import after_backward, backward_pass_id, running_node
+from .._utils.torch_internals import (
+    after_backward,
+    allows_uneven_inputs,
+    backward_pass_id,
+    running_node,
+)
 from ..errors import ContextError
 from . import gradients
 from .batch_checks import compare_batches
@@ -228,10 +233,10 @@ class GradHooks:
         self._step.is_accumulating = is_accumulating
         if not is_accumulating:
             self._step_count += 1
-            if (
-                self._step_count <= _DRIFT_CHECK_STEPS
-                or self._step_count % _DRIFT_CHECK_INTERVAL == 0
-            ):
+            count = self._step_count
+            is_due = count <= _DRIFT_CHECK_STEPS or count % _DRIFT_CHECK_INTERVAL == 0
+            ddp = self._checked_ddp and self._checked_ddp()
+            if is_due and not (ddp and allows_uneven_inputs(ddp)):
                 check_drift(self._selection, self._control_exchange)
 
     # ---- backward --------------------------------------------------------------------------------

@@ -58,8 +58,9 @@ def warn_if_initial_values_differ(values: InitialValues, exchange: Exchange) -> 
 
 
 def buffer_checksums(module: nn.Module) -> dict[str, str]:
-    """Return checksums for the shared buffers, except for running batch statistics."""
-    statistics = ("running_mean", "running_var", "num_batches_tracked")
+    """Return checksums for the shared buffers, except for batch norm's and spectral norm's."""
+    batch_norm = ("running_mean", "running_var", "num_batches_tracked")
+    statistics = (*batch_norm, "._u", "._v", "weight_u", "weight_v")
     buffers = {
         name: x
         for name, x in shared_tensors(module).items()

@@ -69,7 +69,10 @@ def _locate_discard(operation: str, is_traced: bool) -> str:  # noqa: FBT001
 
 
 def _running_stack() -> Iterator[tuple[CodeType, int]]:
+    """Yield the frames from the library's entry point outward."""
     frame: FrameType | None = sys._getframe(1)
+    while frame and frame.f_back and frame.f_back.f_code.co_filename.startswith(_PACKAGE):
+        frame = frame.f_back
     while frame is not None:
         yield frame.f_code, frame.f_lasti
         frame = frame.f_back

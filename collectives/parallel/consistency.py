@@ -50,6 +50,7 @@ _VALUES_PER_OPERAND = 4096
 # Each rank may compute its own copy of a float operand, e.g. a teacher's output, and GPUs can round
 # differently. So we allow the copies to differ by this fraction of their largest value.
 _OPERAND_TOLERANCE = 0.05
+_FILL_VALUE = 1e4  # Anything this large may be a mask's fill value, so it doesn't set the scale.
 
 # Reading an accelerator tensor forces a device sync, so we only do it for these Exchanges, whose
 # converted model is in one of its first steps.
@@ -139,7 +140,8 @@ def can_inspect(x: Tensor, exchange: Exchange) -> bool:
     """Return whether a check may read the values of ``x`` on the host."""
     if x.is_meta or x.layout is not torch.strided or x.numel() == 0:
         return False
-    return (x.is_cpu or exchange in warming_up) and not is_capturing()
+    is_cpu_job = x.is_cpu and exchange.device.type == "cpu"
+    return (is_cpu_job or exchange in warming_up) and not is_capturing()
 
 
 def check_same_operand(x: Tensor, exchange: Exchange, axes: Sequence[int]) -> None:
@@ -156,15 +158,17 @@ def check_same_operand(x: Tensor, exchange: Exchange, axes: Sequence[int]) -> No
         extremes = torch.stack([values, -values])
         for axis in axes:
             extremes = exchange.all_reduce(extremes, "max", axis=axis)
-        spread = extremes.sum(0).max()
-        tolerance = _OPERAND_TOLERANCE * extremes.max() if x.is_floating_point() else 0
-        if spread <= tolerance:
+        spread = extremes.sum(0)
+        magnitudes = extremes.amax(0)
+        scale = magnitudes.where(magnitudes < _FILL_VALUE, 0).max()
+        tolerance = _OPERAND_TOLERANCE * magnitudes.maximum(scale) if x.is_floating_point() else 0
+        if (spread <= tolerance).all():
             return
     raise rank_error(
         exchange,
         "ShardedTensor",
-        f"a plain {x.dtype} operand of shape {tuple(x.shape)} differs by up to {spread:.3g} across"
-        " the ranks that share the sharded tensor, so the result would mix their values",
+        f"a plain {x.dtype} operand of shape {tuple(x.shape)} differs by up to {spread.max():.3g}"
+        " across the ranks that share the sharded tensor, so the result would mix their values",
         "Give these ranks the same tensor. If it's random, sample it with a torch.Generator that"
         f" has the same seed on all of them. {see_docs('errors.md#different-samples')}",
         kind=ExchangeMismatch,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import io
+import multiprocessing
 import pickle
 from collections.abc import Callable
 from pathlib import Path
@@ -171,6 +172,26 @@ def test_forward_pass_may_read_the_ranks_early() -> None:
     assert model(torch.ones(())) == 1
     with fake_world(1, 3):
         assert model.to("cpu")(torch.ones(())) == 3
+
+
+def test_step_may_read_the_ranks_early() -> None:
+    class Offset(Model):
+        def training_step(self, x: Tensor) -> Any:
+            return x + self.ring.rank
+
+    model = Offset("")
+    assert model.training_step(torch.ones(())) == 1
+    with fake_world(1, 3):
+        assert model.to("cpu").training_step(torch.ones(())) == 2
+
+
+def test_another_program_may_load_the_model(monkeypatch: pytest.MonkeyPatch) -> None:
+    saved = pickle.dumps(Model("__init__"))
+    with fake_world(1, 3):
+        with pytest.raises(ContextError, match=TOO_EARLY):
+            pickle.loads(saved).to("cpu")
+        monkeypatch.setattr(multiprocessing.current_process(), "authkey", b"another program")
+        assert pickle.loads(saved).to("cpu").ring.size == 3
 
 
 @pytest.mark.filterwarnings("ignore:.*torch.jit")

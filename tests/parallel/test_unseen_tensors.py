@@ -62,6 +62,16 @@ def test_a_mask_that_differs_raises_and_a_shared_seed_fixes_it(name: str) -> Non
     torch.testing.assert_close(simulate(3, program), [evaluate(nn.Tanh(), random_mask(0))] * 3)
 
 
+@pytest.mark.parametrize("fill", [-torch.inf, -1e9])
+def test_fill_values_do_not_hide_a_difference(fill: float) -> None:
+    def program(adapter: Adapter) -> Tensor:
+        bias = torch.full_like(FIELD, 1 + adapter.rank).masked_fill(random_mask(0), fill)
+        return shard(FIELD, Exchange(Ring, adapter), DIMS) + bias
+
+    with pytest.raises(ExchangeMismatch, match="differs by up to 1 "):
+        simulate(2, program)
+
+
 def test_operands_may_differ_by_rounding_and_across_replicas() -> None:
     def program(adapter: Adapter) -> None:
         exchange = Exchange(Mesh((2, 2), axes=("data", "y")), adapter)

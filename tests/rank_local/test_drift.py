@@ -258,3 +258,33 @@ def test_saving_after_an_exception_does_not_raise_another_one(tmp_path: Path) ->
 
     with pytest.warns(UserWarning, match="was saved with only rank 0's values"):
         simulate(2, program)
+
+
+# ---- healthy models ------------------------------------------------------------------------------
+
+
+def test_shared_layers_may_resemble_an_expert_or_have_spectral_norm() -> None:
+    def program(adapter: Adapter) -> list[str]:
+        ring = Exchange(Ring, adapter)
+        model = nn.Module()
+        model.stem = nn.Sequential(nn.Linear(2, 2), nn.LayerNorm(2))
+        nn.utils.parametrizations.spectral_norm(model.stem[0])
+        model.experts = nn.ModuleDict({str(ring.rank): nn.LayerNorm(2)})
+        rank_local(model, ring, f"experts.{ring.rank}", samples="own")
+        return [name for name in model.state_dict() if name.startswith("experts")]
+
+    assert simulate(2, program) == [[f"experts.{r}.weight", f"experts.{r}.bias"] for r in range(2)]
+
+
+@pytest.mark.ranks(2, timeout=60)
+def test_ddp_join_allows_uneven_inputs(rank: int) -> None:
+    ring = Exchange(Ring, RawDDPAdapter(), timeout=20)
+    model = nn.Sequential(nn.Linear(1, 1, bias=False), nn.Linear(1, 1, bias=False))
+    nn.init.ones_(model[1].weight)  # type: ignore[arg-type]
+    rank_local(model, ring, "1", samples="own")
+    ddp = DistributedDataParallel(model)
+    with ddp.join():  # type: ignore[no-untyped-call]
+        for _ in range(3 + rank):
+            ddp.zero_grad()
+            ddp(torch.ones(1)).backward()
+    assert model[0].weight.grad == [1, 0.5][rank]

@@ -12,8 +12,7 @@ aren't in the graph. So in that case, we ask the user.
 from __future__ import annotations
 
 import threading
-from collections import deque
-from collections.abc import Iterator
+from collections import defaultdict, deque
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -30,47 +29,42 @@ from ..._utils.torch_internals import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterator, Sequence
 
     from ..communicator import Communicator
-    from ..endpoint import Endpoint
 
 COPYING_COLLECTIVES = ("all_reduce", "all_gather", "broadcast")  # All ranks get the same result.
 
-# The ranks that have the same value, each given as its global rank minus this process's. The set is
-# empty if the value doesn't come from a collective.
+# The ranks that have the same value, each given as its global rank minus this process's.
 _Holders = frozenset[int]
-_Trace = Iterator[tuple[Any, _Holders]]
+_LOCAL: _Holders = frozenset()  # For a value that doesn't come from a collective.
 _COPIES = "collectives.copies"
+_COMPILED = "collectives.compiled_copies"
 _SEE_DOCS = see_docs("errors.md#same-loss")
 
 
 class Copies:
-    """Marks the results of the collective ``name`` as the same on all of ``ranks``.
-
-    Attributes:
-        is_total: Whether we also ask about ``torch.autograd.grad`` calls. We only do for an
-            Exchange's ``all_reduce``. A function has no ``grad`` method to point to, and a loss on
-            gathered features is how gradient caching works under DDP.
-    """
+    """Marks the results of the collective ``name`` as the same on all of ``ranks``."""
 
     _checked_pass = -1
 
-    def __init__(self, endpoint: Endpoint, name: str, ranks: Sequence[int]) -> None:
-        self._communicator = endpoint.communicator
-        is_exchange_sum = name == "all_reduce" and endpoint.settings.is_chained
-        # In backward, the caller is a custom Function that's recomputing its forward pass.
-        self.is_total = is_exchange_sum and not inside_backward()
+    def __init__(
+        self, communicator: Communicator, name: str, ranks: Sequence[int], *, is_chained: bool
+    ) -> None:
+        self.is_gather = name == "all_gather"
+        self._communicator = communicator
+        self._is_chained = is_chained
         self._ranks = ranks
         self._thread = threading.current_thread()
 
     def mark(self, arguments: Sequence[Tensor], results: Sequence[Tensor]) -> None:
         """Attach this marker to the autograd nodes of the collective's results."""
-        for node in {x.grad_fn for x in results}:
-            if node is None:
-                continue
+        nodes: set[Any] = {x.grad_fn for x in results}
+        for node in nodes - {None}:
             node.metadata[_COPIES] = self
-            if self.is_total:
+            # A function has no grad method that we could point to. In backward, the caller is a
+            # custom Function that's recomputing its forward pass.
+            if self._is_chained and not inside_backward():
                 node.register_prehook(partial(self._check_torch_grad, set(map(id, arguments))))
 
     def add_to(self, holders: _Holders) -> _Holders:
@@ -91,11 +85,16 @@ class Copies:
             return
         Copies._checked_pass = backward_pass_id()
         outputs, inputs = running_grad_call(self._thread)
-        # The gradient of all_reduce's own argument is just the operation's adjoint, as in a test.
+        # The gradient of the collective's own argument is just its adjoint, as in a unit test.
         inputs = [x for x in _without_parameters(inputs) if id(x) not in argument_ids]
-        count = _count_holders(_trace(outputs, only_totals=True), inputs)
+        count = max(filter(None, _count_holders(outputs, inputs)), default=0)
         if count > 1:
             raise _ambiguity_error(self._communicator, "torch.autograd.grad", count)
+
+
+def mark_compiled_copies(node: Any) -> None:
+    """Record that a compiled graph, whose inside we can't see, has one of these collectives."""
+    node.metadata[_COMPILED] = True
 
 
 def count_copies(
@@ -114,14 +113,18 @@ def count_copies(
         inputs = _without_parameters(inputs)
     if same_loss is False or not inputs or not any(x.has_real_peers for x in communicators):
         return 1
-    where = communicators[0]
-    if any(x.order.has_compiled_copies for x in communicators):
-        raise _uncountable_error(where, "may come from a collective in compiled code")
-    count = _count_holders(_trace(outputs), inputs, same_loss=same_loss is True)
-    if same_loss and count == 0:
-        raise _uncountable_error(where, "doesn't come from all_reduce, all_gather or broadcast")
+    counts = _count_holders(outputs, inputs, same_loss=same_loss is True)
+    count = max(filter(None, counts), default=0)
+    if None in counts or (same_loss and (count == 0 or len(counts) > 1)):
+        raise rank_error(
+            communicators[0],
+            "grad",
+            "can't tell how many ranks have the same output",
+            "Pass same_loss=False. If n ranks compute the same output, also divide it by n, unless"
+            f" you average the gradients with all_reduce afterward. {_SEE_DOCS}",
+        )
     if same_loss is None and count > 1:
-        raise _ambiguity_error(where, "grad", count)
+        raise _ambiguity_error(communicators[0], "grad", count)
     return max(count, 1)
 
 
@@ -129,49 +132,64 @@ def _without_parameters(inputs: Sequence[Tensor]) -> list[Tensor]:
     return [x for x in inputs if not isinstance(x, nn.Parameter)]
 
 
-def _count_holders(trace: _Trace, inputs: Sequence[Tensor], *, same_loss: bool = False) -> int:
-    """Return how many ranks share everything that an input contributes to the outputs.
+def _count_holders(
+    outputs: Sequence[Tensor], inputs: Sequence[Tensor], *, same_loss: bool = False
+) -> set[int | None]:
+    """Return, for each input, how many ranks share all that it contributes to the outputs.
 
-    We return the largest number for any input, or 0 if each of them bypasses the collectives. With
+    The number is 0 if the input bypasses the collectives, and ``None`` if we can't tell. With
     ``same_loss``, an input that bypasses them must be a copy itself, so that path is ignored.
     """
     wanted = {get_gradient_edge(x).node for x in inputs}
     if not wanted:
-        return 0
-    by_input: dict[object, _Holders] = {}
+        return set()
+    by_input: defaultdict[object, set[_Holders | None]] = defaultdict(set)
+    seen = set()
     num_local = 0
-    largest = 0
-    for node, holders in trace:
-        largest = max(largest, len(holders))
-        if node not in wanted or (same_loss and not holders):
+    for node, holders in _trace(outputs):
+        seen.add(holders)
+        if node not in wanted or (same_loss and holders == _LOCAL):
             continue
-        by_input[node] = by_input.get(node, holders) & holders
-        num_local += not holders
+        by_input[node].add(holders)
+        num_local += holders == _LOCAL
         if num_local == len(wanted):
-            return 0
+            break
+    if by_input:
+        return set(map(_count_common, by_input.values()))
     # In a pipeline, the path from the inputs to a broadcast loss leads through other ranks.
-    return max(map(len, by_input.values()), default=largest)
+    return {_count_common(seen - {_LOCAL} or {_LOCAL})}
 
 
-def _trace(outputs: Sequence[Tensor], *, only_totals: bool = False) -> _Trace:
+def _count_common(paths: set[Any]) -> int | None:
+    if _LOCAL in paths:
+        return 0
+    return None if None in paths else len(frozenset.intersection(*paths))
+
+
+def _trace(outputs: Sequence[Tensor]) -> Iterator[tuple[Any, _Holders | None]]:
     """Yield the nodes behind ``outputs``, each with the ranks that share what a path makes of it.
 
     The search is breadth-first, so it finds the inputs of a long rollout's last step early.
     """
     roots = [get_gradient_edge(x).node for x in outputs if x.requires_grad]
     protect(roots)
-    queue: deque[tuple[Any, _Holders]] = deque((node, frozenset()) for node in roots)
+    queue: deque[tuple[Any, _Holders | None, bool]] = deque((x, _LOCAL, False) for x in roots)
     visited = set()
     while queue:
-        node, holders = entry = queue.popleft()
-        if node is None or entry in visited:
+        node, holders, is_reduced = queue.popleft()
+        if node is None or (node, holders) in visited:
             continue
-        visited.add(entry)
-        yield entry
+        visited.add((node, holders))
+        yield node, holders
         copies = node.metadata.get(_COPIES)
-        if copies is not None and (copies.is_total or not only_totals):
-            holders = copies.add_to(holders)
-        queue.extend((parent, holders) for parent, _ in edges_without_tokens(node))
+        if _COMPILED in node.metadata:
+            holders = None
+        elif copies is not None and holders is not None:
+            wider = copies.add_to(holders)
+            # Between a gather and a sum along another axis, each rank may have used its own data.
+            holders = None if copies.is_gather and is_reduced and wider != holders else wider
+            is_reduced |= not copies.is_gather
+        queue.extend((parent, holders, is_reduced) for parent, _ in edges_without_tokens(node))
 
 
 def _ambiguity_error(where: Communicator, operation: str, count: int) -> Exception:
@@ -179,17 +197,8 @@ def _ambiguity_error(where: Communicator, operation: str, count: int) -> Excepti
         where,
         operation,
         f"the output comes from a value that {count} ranks share, so it would count {count} times",
-        "If they all compute the same output, such as a total energy, call exchange.grad with"
-        " same_loss=True. Pass same_loss=False instead if their outputs differ, or if you'll"
-        f" average the gradients across ranks, as for weights. {_SEE_DOCS}",
-    )
-
-
-def _uncountable_error(where: Communicator, reason: str) -> Exception:
-    return rank_error(
-        where,
-        "grad",
-        f"can't tell how many ranks have the same output, because it {reason}",
-        "Pass same_loss=False. If n ranks compute the same output and you won't average the"
-        f" gradients across them, also divide the output by n. {_SEE_DOCS}",
+        "If they all compute the same output, call exchange.grad with same_loss=True. If they also"
+        " share an input, such as weights or a strain, then sum its gradient with all_reduce. Pass"
+        " same_loss=False instead if their outputs differ, or if you already average that gradient"
+        f" with all_reduce. {_SEE_DOCS}",
     )

@@ -23,7 +23,8 @@ if TYPE_CHECKING:
     from ..call import Call
 
 # The parameters that we've already found not to belong to DDP.
-_without_ddp = WeakIdKeyDictionary()  # type: ignore[no-untyped-call]
+_without_ddp = WeakIdKeyDictionary()
+_VISITED = "collectives.second_pass"
 
 
 def reject_if_under_ddp(call: Call, node: Any) -> None:
@@ -31,24 +32,32 @@ def reject_if_under_ddp(call: Call, node: Any) -> None:
     # Lightning runs manual_backward inside DDP's forward, and prepares DDP for each pass.
     if active_ddp() is not None or not is_plain_backward():
         return
-    leaves = [getattr(x, "variable", None) for x in walk([node], edges_without_tokens)]
+    leaves = [getattr(x, "variable", None) for x in walk([node], _edges_on_first_visit)]
     parameters = {x for x in leaves if isinstance(x, nn.Parameter) and x not in _without_ddp}
     if not parameters:
         return
     # Nothing leads from a parameter to its wrapper, so we search the heap, once per model.
-    for ddp in gc.get_objects():
-        if issubclass(type(ddp), DistributedDataParallel) and _manages_any(ddp, parameters):
-            raise rank_error(
-                call.communicator,
-                call.plan.operation,
-                "an earlier backward pass with retain_graph=True already went through this"
-                " exchange, so DDP won't average these gradients",
-                "Call join() on the result before detaching it, e.g. fake ="
-                " exchange.join(generator(x))."
-                f" {see_docs('errors.md#multiple-backward-passes')}",
-                kind=ExchangeError,
-            )
-    _without_ddp.update(dict.fromkeys(parameters))  # type: ignore[no-untyped-call]
+    wrappers = [x for x in gc.get_objects() if issubclass(type(x), DistributedDataParallel)]
+    owners = [ddp for ddp in wrappers if _manages_any(ddp, parameters)]
+    if not owners:
+        _without_ddp.update(dict.fromkeys(parameters))
+    if any(ddp.require_forward_param_sync for ddp in owners):  # It's False under no_sync().
+        raise rank_error(
+            call.communicator,
+            call.plan.operation,
+            "an earlier backward pass with retain_graph=True already went through this exchange, so"
+            " DDP won't average these gradients",
+            "Call join() on the result before detaching it, e.g. fake ="
+            f" exchange.join(generator(x)). {see_docs('errors.md#multiple-backward-passes')}",
+            kind=ExchangeError,
+        )
+
+
+def _edges_on_first_visit(node: Any) -> list[tuple[Any, int]]:
+    if _VISITED in node.metadata:
+        return []
+    node.metadata[_VISITED] = node.next_functions  # Like autograd_graph.protect.
+    return edges_without_tokens(node)
 
 
 def _manages_any(ddp: DistributedDataParallel, parameters: set[nn.Parameter]) -> bool:

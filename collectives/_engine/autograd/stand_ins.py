@@ -43,7 +43,9 @@ def is_stand_in(gradient: Tensor) -> bool:
         node = stack.pop()
         if type(node).__name__ == "AddBackward0":
             stack += [parent for parent, _ in node.next_functions]
-        elif type(node).__name__ != "ReplaceBackward":
+        elif (
+            type(node).__name__ != "ReplaceBackward" or function_module(node) != Replace.__module__
+        ):
             return False
     return True
 

@@ -83,12 +83,12 @@ def test_same_loss_counts_a_total_once(name: str, size: int) -> None:
     check_derivatives(simulate(size, program))
 
 
-@pytest.mark.parametrize("name", SUMS)
-def test_torch_grad_of_a_sum_asks(name: str) -> None:
+@pytest.mark.parametrize("name", sorted(TOTALS.keys() - {"functional"}))
+def test_torch_grad_of_a_total_asks(name: str) -> None:
     def program(adapter: Adapter) -> None:
         ring = Exchange(Ring, adapter)
         u = own_positions(ring)
-        torch.autograd.grad(SUMS[name](ring, u**3), u)
+        torch.autograd.grad(TOTALS[name](ring, u**3), u)
 
     simulate(1, program)
     with pytest.raises(ArgumentError, match=r"torch.autograd.grad: .*exchange.grad with same_loss"):
@@ -132,7 +132,7 @@ def test_sums_over_two_process_groups(rank: int) -> None:
     row, column = (Exchange(Ring, RawDDPAdapter(group)) for group in groups)
     u = torch.ones(1, requires_grad=True)
     total = column.all_reduce(row.all_reduce((rank * u).sum()))
-    assert row.grad(total, u, same_loss=True) == (rank,)
+    assert row.grad(total, u, same_loss=True)[0] == rank
 
 
 @pytest.mark.parametrize("shape", [(2, 3), (3, 1)])
@@ -218,16 +218,44 @@ def test_hint_keeps_maml_right() -> None:
     def grad(loss: Tensor, fast: Tensor, **options: Any) -> Any:
         return ring.all_reduce(ring.grad(loss, fast, create_graph=True, **options)[0], "mean")
 
-    with pytest.raises(ArgumentError, match=r"same_loss=False .* average the gradients across"):
+    with pytest.raises(ArgumentError, match=r"same_loss=False .* already average that gradient"):
         model.module(x, mean, grad)
     ring.mark_step()
     ring.join(model(x, mean, partial(grad, same_loss=False))).backward()
 
     reference = Learner()
     reference(
-        POSITIONS, torch.mean, lambda *args: torch.autograd.grad(*args, create_graph=True)[0]
+        POSITIONS, torch.mean, lambda y, x: torch.autograd.grad(y, x, create_graph=True)[0]
     ).backward()
     assert_close(model.module.weight.grad, reference.weight.grad)
+
+    def summed_grad(loss: Tensor, fast: Tensor) -> Any:  # The hint's other half.
+        return ring.all_reduce(ring.grad(loss, fast, create_graph=True, same_loss=True)[0])
+
+    model.zero_grad()
+    ring.join(model(x, mean, summed_grad)).backward()
+    assert_close(model.module.weight.grad, reference.weight.grad)
+
+
+def test_megatron_style_total_already_counts_once() -> None:
+    def program(adapter: Adapter) -> Any:
+        ring = Exchange(Ring, adapter)
+        u = torch.ones(1, requires_grad=True)
+        return ring.grad(functional.all_reduce(u.sum(), same_loss=True), u, same_loss=True)
+
+    assert simulate(3, program) == [(1,)] * 3
+
+
+def test_gather_along_another_axis_than_the_sum_cannot_be_counted() -> None:
+    def program(adapter: Adapter, divides: bool) -> Any:
+        grid = Exchange(Mesh((2, 2), axes=("data", "x")), adapter)
+        u = torch.ones(1, requires_grad=True)
+        total = grid.all_reduce((grid.rank + 1) * grid.all_gather(u, axis="data").sum(), axis="x")
+        return grid.grad(total / 2 if divides else total, u, same_loss=not divides)
+
+    with pytest.raises(ArgumentError, match="can't tell how many ranks"):
+        simulate(4, program, False)
+    assert simulate(4, program, True) == [(4,), (6,), (4,), (6,)]
 
 
 def sum_by_hand(ring: Exchange, x: Tensor) -> Any:
@@ -247,7 +275,16 @@ def test_copies_that_we_cannot_count(total: Total, same_loss: bool | None) -> No
     ring = Exchange(Ring, RawDDPAdapter())
     u = own_positions(ring)
     energy = total(ring, u**3).log()
-    with pytest.raises(ArgumentError, match=r"Pass same_loss=False.* divide the output by n"):
+    with pytest.raises(ArgumentError, match=r"Pass same_loss=False.* divide it by n"):
         ring.grad(energy, u, same_loss=same_loss)
     (gradient,) = ring.grad(energy / 3, u, same_loss=False)
     assert_close(gradient, expected_derivatives()[0].tensor_split(3)[ring.rank])
+
+
+@pytest.mark.slow
+@pytest.mark.ranks(2, timeout=120)
+def test_compiled_metric_needs_no_option() -> None:
+    ring = Exchange(Ring, RawDDPAdapter())
+    u = own_positions(ring)
+    assert compiled_sum(ring, u.detach()) == pytest.approx(POSITIONS.sum().item())
+    assert_close(ring.grad(ring.shift(u).square().sum(), u)[0], 2 * u)

@@ -28,7 +28,7 @@ from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Ring, rank_local
 from collectives._engine import graph_search, skipped_backward
 from collectives._engine.autograd import none_grads
-from collectives._utils.autograd_graph import protect, walk
+from collectives._utils.autograd_graph import edges_without_tokens, protect, walk
 from collectives._utils.torch_internals import is_hook_node, saved_tensors_freed
 from collectives.nn import gradient_cache
 from collectives.parallel import full_tensor, local_map, shard
@@ -250,7 +250,7 @@ def test_visits_grow_linearly_with_the_ticks(is_async: bool, uses_results: bool)
             mock.patch.object(
                 skipped_backward,
                 "edges_without_tokens",
-                wraps=skipped_backward.edges_without_tokens,
+                wraps=edges_without_tokens,
             ) as watched,
         ):
             simulate(2, program, ticks)

@@ -56,6 +56,17 @@ def test_joining_the_result_gives_the_average() -> None:
         assert generator.module.weight.grad == -3
 
 
+@pytest.mark.ranks(2, timeout=60)
+def test_second_pass_under_no_sync_is_local(rank: int) -> None:
+    ring = Exchange(Ring, RawDDPAdapter())
+    generator = DistributedDataParallel(Generator(ring))
+    with generator.no_sync():
+        gan_step(ring, generator())
+    assert generator.module.weight.grad == -2 * (1 + rank)
+    with pytest.raises(ExchangeError, match="DDP won't average"):
+        gan_step(ring, generator())
+
+
 def test_second_pass_without_ddp_is_right() -> None:
     def program(adapter: Adapter) -> Any:
         ring = Exchange(Ring, adapter)

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 import torch
 from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
 from torch.utils.checkpoint import checkpoint
 
 from adapters.raw_ddp import RawDDPAdapter
@@ -85,7 +86,7 @@ def test_first_stage_raises(how: str) -> None:
             return
         loss, hidden = stage_loss(functional if how == "functional" else ring, ring.rank, weight)
         if how == "inputs=":
-            loss.backward(inputs=[weight])  # type: ignore[no-untyped-call]
+            loss.backward(inputs=[weight])
         elif how == "activation":
             torch.autograd.grad(loss + hidden.sum(), hidden)
         else:
@@ -221,3 +222,30 @@ def test_hooks_leave_no_trace(size: int, runs_backward: bool) -> None:
     sender, *receivers = simulate(size, program)
     assert sender == [size > 1] * 10
     assert not any(map(any, receivers))
+
+
+@pytest.mark.slow
+@pytest.mark.ranks(2, timeout=120)
+def test_compiled_send_raises(rank: int) -> None:
+    line = Exchange(Ring(2, periodic=False), RawDDPAdapter())
+    weight = nn.Parameter(torch.tensor([2.0]))
+    send = torch.compile(lambda x: line.shift(3 * x), backend="aot_eager")
+
+    def compute_loss() -> Any:
+        received = send(weight)
+        return (weight * received).sum() if rank else weight.square().sum()
+
+    assert line.grad(compute_loss(), weight)[0] == [10, 6][rank]
+    line.mark_step()
+    loss = compute_loss()
+    if rank == 0:
+        with pytest.raises(ExchangeError, match=r"skipped .*shift"):
+            torch.autograd.grad(loss, weight)
+
+
+@pytest.mark.ranks(2, timeout=60)
+def test_logged_broadcast_does_not_affect_the_next_step() -> None:
+    model = DistributedDataParallel(nn.Linear(1, 1, bias=False))
+    with model.no_sync():
+        functional.broadcast(model(torch.ones(1)).sum(), 0).item()
+        assert torch.autograd.grad(model(torch.ones(1)).sum(), model.module.weight)[0] == 1
