@@ -57,7 +57,7 @@ def watch_backward(
         receives: The indices of the results whose gradients will be sent back.
         outputs: The outputs of the autograd node that runs its backward.
     """
-    if not _only_sends(call, receives):
+    if not _needs_watch(call, receives):
         return
     sent = [tensors[i] for i in call.routing.remote_sends if tensors[i].requires_grad]
     nodes = [x.grad_fn for x in outputs if x is not None and x.grad_fn is not None]
@@ -68,15 +68,17 @@ def watch_backward(
 
 def watch_compiled_backward(call: Call, label: Label, node: Any) -> None:
     """Like :func:`watch_backward`, but treat all of a compiled graph's inputs as sent."""
-    if call.routing.remote_sends and _only_sends(call, range(len(call.plan.receives))):
+    if call.routing.remote_sends and _needs_watch(call, range(len(call.plan.receives))):
         node.register_prehook(_Watch(call, label, [], roots=[node]).stop)
 
 
-def _only_sends(call: Call, receives: Sequence[int]) -> bool:
+def _needs_watch(call: Call, receives: Sequence[int]) -> bool:
     plan = call.plan
     for j in receives:
         if plan.receives[j].peer not in (None, call.communicator.rank):
             return False
+    if plan.collective and not call.is_chained:
+        return False  # All ranks use a function's result or none does, e.g. if it's only logged.
     is_symmetric = plan.native and plan.native.name != "broadcast"
     return not (is_symmetric or inside_backward() or forward_ad_active())
 
@@ -117,9 +119,8 @@ class _Watch:
                 continue
             if hasattr(node, "variable"):
                 leaves.append(node.variable)
-                # Without a chain, a pipeline stage that drops the result frees its graph. If it
-                # drops a collective's result, that was only logged.
-                if not (self._is_chained or self._call.plan.collective):
+                # Without a chain, a pipeline stage that drops the result frees its graph.
+                if not self._is_chained:
                     node.metadata[_WATCH] = (self, ())
                 continue
             watch, _ = node.metadata.get(_WATCH, (None, None))

@@ -286,5 +286,5 @@ def test_copies_that_we_cannot_count(total: Total, same_loss: bool | None) -> No
 def test_compiled_metric_needs_no_option() -> None:
     ring = Exchange(Ring, RawDDPAdapter())
     u = own_positions(ring)
-    assert compiled_sum(ring, u.detach()) == pytest.approx(POSITIONS.sum().item())
+    assert_close(compiled_sum(ring, u.detach()), POSITIONS.sum())
     assert_close(ring.grad(ring.shift(u).square().sum(), u)[0], 2 * u)

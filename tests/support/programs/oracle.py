@@ -35,6 +35,7 @@ ZEROS = "A gradient is zero instead of `None`"  # See _may_have_zeros.
 SILENT = (SKIPPED, OTHER_PASS, NOT_RECOMPUTED, ZEROS)
 
 _NO_TRAINED_OUTPUT = "none of output has requires_grad=True"  # From a reentrant checkpoint.
+_SKIPPED_SEND = "Send it through an Exchange, and use exchange.grad on all ranks"
 _LAG_SECONDS = 0.005  # Correct code passes with any lag, but a longer one exposes more bugs.
 _THRESHOLDS = {"direct": {}, "ring": {"MAX_DIRECT_BYTES": 0}, "doubling": {"MAX_DIRECT_RANKS": 1}}
 
@@ -49,6 +50,8 @@ def check_simulated(program: Program) -> str:
         try:
             found = simulate(program.size, run_on_rank, program, seed=program.schedule)
         except (CollectivesError, RuntimeError) as error:
+            if _SKIPPED_SEND in str(error) and _may_look_like_a_pipeline(program):
+                return "raises"
             is_clear = isinstance(error, CollectivesError | CheckpointError)
             if program.breaks is None or not (is_clear or _NO_TRAINED_OUTPUT in str(error)):
                 raise
@@ -68,6 +71,25 @@ def check_simulated(program: Program) -> str:
     excuse = _find_excuse(program, [str(warning.message) for warning in caught])
     assert excuse is not None, difference
     return f"wrong: {excuse}"
+
+
+def _may_look_like_a_pipeline(program: Program) -> bool:
+    """Return whether a gradient may skip a function's send, whose result no rank uses for it.
+
+    The sender can't tell that from a pipeline, where its peer does use the result.
+    """
+    statements = program.statements
+    calls = [x for x in statements if isinstance(x, Call) and x.api == "functional"]
+    has_grad = any(isinstance(x, Grad) for x in statements)
+    has_grad |= any(step.ending == "exchange.grad" for step in program.steps)
+    return has_grad and any(not call.operation.is_collective for call in calls)
+
+
+def without_errors(programs: Sequence[Program]) -> list[Program]:
+    """Leave out the correct programs that we reject as ambiguous, since real ranks can't go on."""
+    return [
+        x for x in programs if not _may_look_like_a_pipeline(x) or check_simulated(x) != "raises"
+    ]
 
 
 def _find_excuse(program: Program, messages: Sequence[str]) -> str | None:
