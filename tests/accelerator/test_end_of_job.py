@@ -65,7 +65,7 @@ if fabric.global_rank == 0:
     atexit.register(upload_logs)
 try:
     x = torch.ones(1 + fabric.global_rank, device=fabric.device)
-    Exchange(Ring, FabricAdapter(fabric, group=pair)).all_reduce(x)
+    _ = Exchange(Ring, FabricAdapter(fabric, group=pair)).all_reduce(x)
 finally:
     if fabric.global_rank == 0:
         time.sleep(12)
@@ -112,7 +112,7 @@ fabric = L.Fabric(accelerator="gpu", devices=2, strategy=strategy)
 fabric.launch()
 with contextlib.suppress(ExchangeMismatch):
     x = torch.ones(1 + fabric.global_rank, device=fabric.device)
-    Exchange(Ring, FabricAdapter(fabric)).all_reduce(x)
+    _ = Exchange(Ring, FabricAdapter(fabric)).all_reduce(x)
 sys.exit(fabric.global_rank == 0)
 """
 
@@ -140,7 +140,7 @@ x = torch.ones(1 + fabric.global_rank, device=fabric.device)
 Exchange(Ring, FabricAdapter(fabric)).all_gather(x).sum().item()
 try:
     if fabric.global_rank < 2:
-        Exchange(Ring, FabricAdapter(fabric, group=pair)).all_reduce(x)
+        _ = Exchange(Ring, FabricAdapter(fabric, group=pair)).all_reduce(x)
 finally:
     fabric.barrier()  # Rank 2 only exits once the others have their error.
 """

@@ -113,7 +113,7 @@ PYTREE_CHANGES: dict[str, tuple[Input, Input]] = {
     "values": (PAIR, PAIR),
     "keys": (PAIR, Input(structure=lambda a, b: {"a": a, "c": b})),
     "order of the keys": (PAIR, Input(structure=lambda a, b: {"b": b, "a": a})),
-    "container": (Input(structure=lambda a, b: (a, b)), Input(structure=lambda a, b: [a, b])),
+    "container": (Input(structure=lambda a, _: (a,)), Input(structure=lambda a, _: [a])),
     "nesting": (PAIR, Input(structure=lambda a, b: {"a": a, "b": {"b": b}})),
     "one leaf": (PLAIN, Input(structure=lambda a, b: {"a": a})),
     "dtype of a leaf": (PAIR, Input(structure=lambda a, b: {"a": a, "b": b.detach().float()})),
