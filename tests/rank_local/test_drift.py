@@ -283,7 +283,7 @@ def test_ddp_join_allows_uneven_inputs(rank: int) -> None:
     nn.init.ones_(model[1].weight)  # type: ignore[arg-type]
     rank_local(model, ring, "1", samples="own")
     ddp = DistributedDataParallel(model)
-    with ddp.join():  # type: ignore[no-untyped-call]
+    with ddp.join():
         for _ in range(3 + rank):
             ddp.zero_grad()
             ddp(torch.ones(1)).backward()
