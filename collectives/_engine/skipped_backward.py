@@ -148,8 +148,8 @@ class _Watch:
             fix = "Send it through an Exchange, and use exchange.grad on all ranks"
         raise ExchangeError(
             "an input's gradient would be missing other ranks' contributions, because autograd"
-            f" skipped {self._label or call.plan.operation} {at_rank(call.communicator)}. {fix}. If"
-            " you only want the local gradient, compute it before the exchange. If no loss uses"
-            " the result, send x.detach()."
+            f" skipped {self._label or call.plan.operation} {at_rank(call.communicator)}. {fix}. It"
+            " returns the gradients without setting .grad. If you only want the local gradient,"
+            " compute it before the exchange. If no loss uses the result, send x.detach()."
             f" {see_docs('errors.md#incomplete-gradient')}"
         )
