@@ -7,7 +7,6 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from itertools import chain, takewhile
-from pathlib import Path
 from unittest.mock import patch
 
 import torch
@@ -15,7 +14,6 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.utils.checkpoint import CheckpointError
 
-import collectives
 from adapters.raw_ddp import RawDDPAdapter
 from collectives._operations import algorithms
 from collectives.errors import CollectivesError
@@ -66,8 +64,6 @@ def check_simulated(program: Program) -> str:
     first_pass = takewhile(lambda x: not isinstance(x, Grad), program.steps[0].body)
     assert not list(_wrong_results(program, list(flattened(first_pass)), found, expected))
     assert not any(trace.overwritten for trace in found), difference
-    if any(Path(w.filename).is_relative_to(collectives.__path__[0]) for w in caught):
-        return "warns"
     excuse = _find_excuse(program, [str(warning.message) for warning in caught])
     assert excuse is not None, difference
     return f"wrong: {excuse}"
