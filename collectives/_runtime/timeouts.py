@@ -102,5 +102,5 @@ def call_with_timeout(
         if check is not None:
             check()
     if errors:
-        raise errors[0]
+        raise errors.pop()  # Otherwise, the traceback would be in a cycle with the list.
     return results[0]

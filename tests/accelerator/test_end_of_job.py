@@ -5,22 +5,15 @@ These tests start real scripts. ``tests/faults`` covers more endings, on forked 
 
 from __future__ import annotations
 
-import os
 import re
-import signal
-import subprocess
-import sys
-from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
-from tests.support import accelerator, cuda_emulator, docs
+from tests.support import docs
+from tests.support.gpu_jobs import run_job
 
 pytestmark = pytest.mark.accelerator
-
-# This only has to catch hangs. NCCL's own timeout is much longer.
-LIMIT_SECONDS = 200
 
 SLEEPING_RANK = """
 import sys, time
@@ -167,39 +160,36 @@ else:
 """
 
 
-def run_job(code: str, folder: Path, num_gpus: int, *, fails: bool = True) -> str:
-    """Run a script, check its status and that all its ranks exit, and return its output."""
-    accelerator.require(num_gpus)
-    (folder / "train.py").write_text(code)
-    environment = {**os.environ, cuda_emulator.DIRECTORY_VARIABLE: str(folder)}
-    with subprocess.Popen(
-        [sys.executable, "train.py"],
-        cwd=folder,
-        env=environment,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        text=True,
-        start_new_session=True,
-    ) as job:
-        try:
-            # Every rank inherits the pipe, so this only returns once the last one is gone.
-            output, _ = job.communicate(timeout=LIMIT_SECONDS)
-        finally:
-            with suppress(ProcessLookupError):
-                os.killpg(job.pid, signal.SIGKILL)
-    assert (job.returncode != 0) == fails, output
-    return output
-
-
-def test_readme_mismatch_on_four_gpus(tmp_path: Path) -> None:
+def readme_with_mismatch() -> str:
     """Rank 0 is late, so rank 2 finishes its backward exchange and waits in DDP's all-reduce."""
     code = docs.script("README.md", "train_lightning.py")
     mistake = "if self.global_rank == 0: time.sleep(3); self.ring.all_gather(x)"
     code = code.replace("return (x *", f"{mistake}\n        return (x *")
     code = code.replace('accelerator="cpu", devices=2', "devices=4")
     assert "devices=4" in code
-    output = run_job(f"import time\n{code}", tmp_path, num_gpus=4)
+    return f"import time\n{code}"
+
+
+def test_readme_mismatch_on_four_gpus(tmp_path: Path) -> None:
+    output = run_job(readme_with_mismatch(), tmp_path, num_gpus=4)
     assert "ExchangeMismatch: only some ranks make this call" in output
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("launcher", ["torchrun", "ddp_spawn"])
+def test_readme_mismatch_under_other_launchers(launcher: str, tmp_path: Path) -> None:
+    code = readme_with_mismatch()
+    if launcher == "ddp_spawn":
+        code = code.replace("devices=4", 'devices=4, strategy="ddp_spawn"')
+    torchrun = [] if launcher == "torchrun" else None
+    output = run_job(code, tmp_path, num_gpus=4, torchrun=torchrun)
+    assert "ExchangeMismatch: only some ranks make this call" in output
+
+
+@pytest.mark.slow
+def test_status_can_be_set_after_the_except_clause(tmp_path: Path) -> None:
+    code = SLEEPING_RANK.format(has_connected=True).replace("sys.exit(repr(error))", "pass")
+    assert "Killing rank 1" in run_job(f"{code}sys.exit(1)", tmp_path, num_gpus=2)
 
 
 @pytest.mark.slow

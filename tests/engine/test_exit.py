@@ -88,6 +88,30 @@ def test_peers_quote_the_error_of_a_spawned_rank(handler: str, cause: str, tmp_p
     assert f"PeerLost: rank 1 {cause}" in result.stderr
 
 
+SPAWNED_RANK_PICKLES_EXIT = """
+import pathlib, pickle, sys
+from sys import exit
+import torch
+import torch.distributed as dist
+from collectives import functional
+
+def train(rank):
+    store = pathlib.Path("store").resolve().as_uri()
+    dist.init_process_group("gloo", init_method=store, rank=rank, world_size=2)
+    _ = functional.all_reduce(torch.ones(1))
+    assert pickle.loads(pickle.dumps([sys.exit, exit])) == [exit, exit]
+
+if __name__ == "__main__":
+    torch.multiprocessing.spawn(train, nprocs=2)
+"""
+
+
+@pytest.mark.slow
+def test_spawned_rank_keeps_the_original_sys_exit(tmp_path: Path) -> None:
+    (tmp_path / "train.py").write_text(SPAWNED_RANK_PICKLES_EXIT)
+    subprocess.run([sys.executable, "train.py"], cwd=tmp_path, timeout=120, check=True)
+
+
 @pytest.mark.parametrize("kind", [pytest.param("hash", marks=needs_hash_store), "file", "tcp"])
 def test_reading_a_key_neither_blocks_nor_writes(kind: str, tmp_path: Path) -> None:
     stores: dict[str, Callable[[], Store]] = {
