@@ -9,8 +9,6 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
-import psutil
-
 from tests.support import accelerator, cuda_emulator
 
 # This only has to catch hangs. NCCL's own timeout is much longer.
@@ -44,9 +42,9 @@ def run_job(
             # Every rank inherits the pipe, so this only returns once the last one is gone.
             output, _ = job.communicate(timeout=LIMIT_SECONDS)
         finally:
-            if torchrun is not None and job.poll() is None:  # Its ranks have their own sessions.
-                for rank in psutil.Process(job.pid).children():
-                    rank.kill()
+            if torchrun is not None:  # Its ranks have their own sessions, so let it stop them.
+                job.terminate()
+                job.wait(LIMIT_SECONDS)
             with suppress(ProcessLookupError):
                 os.killpg(job.pid, signal.SIGKILL)
     assert (job.returncode != 0) == fails, output
