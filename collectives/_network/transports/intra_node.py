@@ -47,6 +47,7 @@ from ..._protocol.transport import (
 )
 from ..._runtime.settings import intra_node_enabled
 from ..._runtime.store import describe_key, read_records
+from ...errors import ExchangeError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Sequence
@@ -266,16 +267,28 @@ class _PeerSocket:
         try:
             _read_remote(self.pid, address, tensor.data_ptr(), size)
         except OSError as error:
-            # The sender either exited (ESRCH) or freed its tensor (EFAULT).
-            is_sender_gone = error.errno in (errno.ESRCH, errno.EFAULT)
-            if not is_sender_gone:
+            if error.errno not in (errno.ESRCH, errno.EFAULT):
                 raise
+            # A sender only frees an offered tensor after it has shut down its socket.
+            if error.errno == errno.EFAULT and not self._has_hung_up():
+                raise ExchangeError(
+                    f"rank {self._rank} can't read the {size}-byte tensor that rank {self.peer}"
+                    f" sent ({error.strerror}). Other processes can't access some kinds of memory,"
+                    " such as memfd_secret or a device mapping. Send tensor.clone() instead, or set"
+                    " COLLECTIVES_SAME_NODE=0 on all ranks."
+                ) from error
             self.closed = True
             return
         # The receive doesn't complete until we've written the acknowledgment that the sender is
         # waiting for. That write fails if the sender has exited, so we never deliver data that was
         # read from a new process that reused the sender's process ID.
         self.write((_ACKNOWLEDGMENT,), work)
+
+    def _has_hung_up(self) -> bool:
+        """Return whether the socket was shut down, even if it still contains unread frames."""
+        poll = select.poll()
+        poll.register(self.socket, select.POLLHUP)
+        return bool(poll.poll(0))
 
     def _malformed(self, kind: bytes | memoryview, problem: str) -> MalformedRecord:
         """Close the connection and return the error to raise, leaving out any tensor values."""

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import ctypes
 import errno
+import mmap
 import os
 import random
 import signal
@@ -11,13 +13,15 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, nullcontext
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 from unittest import mock
 
 import pytest
 import torch
 from torch.distributed import FileStore  # type: ignore[attr-defined]  # not in __all__
 
+from adapters.raw_ddp import RawDDPAdapter
+from collectives import Exchange, Ring
 from collectives._network.transports import intra_node
 from collectives._network.transports.intra_node import IntraNodeTransport, connect, node_identity
 from collectives._protocol.transport import (
@@ -27,6 +31,7 @@ from collectives._protocol.transport import (
     Work,
 )
 from collectives._runtime.store import single_process_store
+from collectives.errors import ExchangeError
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -38,6 +43,7 @@ pytestmark = [
     pytest.mark.usefixtures("readable_own_memory"),
 ]
 LARGE = 1 << 20
+MEMFD_SECRET = 447  # The system call number.
 
 
 def run(size: int, program: Callable[[int, IntraNodeTransport], None]) -> None:
@@ -138,6 +144,47 @@ def test_local_error_is_not_blamed_on_the_peer(monkeypatch: pytest.MonkeyPatch) 
                 wait(receive(host, 0, data(4)))
 
     run(2, program)
+
+
+@pytest.mark.parametrize("has_aborted", [False, True])
+def test_unreadable_payload_only_means_a_lost_peer_if_it_hung_up(has_aborted: bool) -> None:
+    hosts: dict[int, IntraNodeTransport] = {}
+    run(2, hosts.__setitem__)
+    unmapped = mock.Mock(data_ptr=lambda: 8, nbytes=4)
+    send(hosts[0], 1, unmapped)
+    if has_aborted:
+        hosts[0].abort()
+    with pytest.raises(ConnectionLostError if has_aborted else ExchangeError, match="rank 0"):
+        wait(receive(hosts[1], 0, data(4)))
+
+
+def secret_tensor(value: int) -> torch.Tensor:
+    """Return a tensor in memory that only this process can read."""
+    descriptor = ctypes.CDLL(None).syscall(MEMFD_SECRET, 0)
+    if descriptor < 0:
+        pytest.skip("needs memfd_secret")
+    os.ftruncate(descriptor, LARGE)
+    memory = mmap.mmap(descriptor, LARGE)
+    os.close(descriptor)
+    return torch.frombuffer(memory, dtype=torch.uint8).fill_(value)
+
+
+@pytest.mark.ranks(2)
+@pytest.mark.parametrize("fix", ["none", "clone", "variable"])
+def test_tensor_in_secret_memory(rank: int, fix: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    tensor = secret_tensor(rank)
+    if fix == "clone":
+        tensor = tensor.clone()
+    if fix == "variable":
+        monkeypatch.setenv("COLLECTIVES_SAME_NODE", "0")
+    ring = Exchange(Ring, RawDDPAdapter(), timeout=20)
+    ring.shift(data(1))
+    transport: Any = ring._endpoint.communicator.connection._host
+    if fix == "none" and transport._intra_node.can_read(1 - rank):  # Yama may forbid all reads.
+        with pytest.raises(ExchangeError, match=r"can't read.*clone.*COLLECTIVES_SAME_NODE=0"):
+            ring.shift(tensor)
+    else:
+        assert torch.equal(ring.shift(tensor), data(LARGE, 1 - rank))
 
 
 def test_wait_ends_on_timeout_and_on_abort() -> None:

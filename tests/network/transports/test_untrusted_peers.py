@@ -28,7 +28,7 @@ from collectives._protocol.transport import (
     TransportTimeoutError,
 )
 from collectives._runtime.store import single_process_store
-from collectives.errors import MalformedRecord
+from collectives.errors import ExchangeError, MalformedRecord
 
 pytestmark = [
     pytest.mark.skipif(not node_identity(), reason="needs Linux"),
@@ -276,6 +276,11 @@ def test_any_frames(frames: list[bytes]) -> None:
         (work,), _ = host.post([Message(received, 1, receive=True)])
         for frame in frames:
             peer.send(frame)
-        with suppress(MalformedRecord, ConnectionLostError, TransportTimeoutError):
+        try:
             work.wait(deadline=0)
+        except (MalformedRecord, ConnectionLostError, TransportTimeoutError):
+            pass
+        except ExchangeError as error:
+            assert "can't read the 32-byte tensor" in str(error)  # noqa: PT017
+        else:
             assert bytes(received.tolist()) == TOKEN.encode()
