@@ -20,7 +20,7 @@ from .._utils.reporting import RankAndSize, at_rank, rank_error
 from ..errors import ArgumentError, ContextError
 from .context import Context, SimulatedContext
 from .device import accelerator_kind, with_index
-from .launch import Launch, describe_missing_torchrun, find_launch, local_and_node_rank
+from .launch import Launch, describe_incomplete_launch, find_launch, local_and_node_rank
 
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup
@@ -326,14 +326,14 @@ def _check_single_process(reported: Context, hint: str) -> None:
     if _Process.has_had_group:  # The distributed job is over, and we're continuing on our own.
         return
     launch = find_launch(os.environ)
-    reason = describe_missing_torchrun(os.environ)
+    reason = describe_incomplete_launch(os.environ, allow_lightning=True)
     where: Launch | Context = reported
     if launch is not None and launch.size > 1:
         reason = f"{launch.launcher} started {launch.size} processes"
         where = launch
     if reason:
         raise ContextError(
-            f"no process group: {reason}, but the {reported.source} runs each process as an"
+            f"no process group: {reason}. The {reported.source} would run each process as an"
             f" independent job {at_rank(where)}. {hint} If you do want independent jobs, use a"
             " separate Exchange for them and pass alone=True to its adapter."
         )

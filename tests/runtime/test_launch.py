@@ -38,6 +38,7 @@ SRUN = env(
     " SLURM_STEP_NUM_NODES=2 SLURM_LOCALID=1 SLURM_NODEID=1"
     " SLURM_STEP_NODELIST=gpu[07-09,12],login1"
 )
+ONE_TASK = env("SLURM_PROCID=0 SLURM_LOCALID=0 SLURM_NODEID=0 SLURM_STEP_NUM_TASKS=1")
 BATCH_SCRIPT = env("ENVIRONMENT=BATCH SLURM_PROCID=0 SLURM_LOCALID=0 SLURM_NTASKS=4")
 POD = env("PET_NNODES=4 PET_NPROC_PER_NODE=1 KUBERNETES_PORT=tcp://10.0.0.1:443")
 IN_POD = {**POD, "RANK": "3", "WORLD_SIZE": "4"}
@@ -57,6 +58,8 @@ IN_POD = {**POD, "RANK": "3", "WORLD_SIZE": "4"}
         ({**SRUN, "SLURM_PROCID": "0", **TORCHRUN}, Launch("torchrun", 3, 4, 1, 1, False, "")),
         ({**SRUN, "SLURM_PROCID": "0", **HYDRA}, Launch("mpirun (PMI)", 3, 4, 1, 1, False, "")),
         ({**SRUN, "PMI_RANK": "3", "PMI_SIZE": "4"}, Launch("srun", 3, 4, 1, 1, False, "86.2")),
+        # A single srun task spawns the ranks.
+        ({**ONE_TASK, **env("RANK=1 WORLD_SIZE=2")}, Launch("torchrun", 1, 2, None, 0, False, "")),
         # Each Kubeflow pod runs either a single process or torchrun.
         (IN_POD, Launch("Kubeflow", 3, 4, 0, 3, False, "")),
         ({**IN_POD, **TORCHRUN}, Launch("torchrun", 3, 4, 1, 1, False, "")),
@@ -186,10 +189,19 @@ def test_rendezvous_address_defaults_to_first_node_and_job_port() -> None:
     assert address({**HYDRA, "MPI_LOCALNRANKS": "4"})[0] == "127.0.0.1"
 
 
+def test_open_mpi_ranks_agree_on_the_address_under_sbatch() -> None:
+    """mpirun starts rank 0 itself, and uses an srun step for the other nodes."""
+    job = {**OPEN_MPI, "SLURM_JOB_NODELIST": "node[01-02]"}
+    first = address({**job, **env("OMPI_COMM_WORLD_RANK=0 OMPI_COMM_WORLD_LOCAL_RANK=0")})
+    assert address({**job, **ONE_TASK, "SLURM_STEP_NODELIST": "node02"}) == first
+    assert first[0] == "node01"
+
+
 @pytest.mark.parametrize(
     ("environ", "text"),
     [
         (TORCHRUN, "Set MASTER_ADDR and MASTER_PORT to an address and port on rank 0's node"),
+        ({**SRUN, "SLURM_PROCID": "0"}, "srun did not provide rank 0's address"),  # On node 1.
         ({**SRUN, "MASTER_PORT": "65536"}, "MASTER_PORT: expected a number .*, got '65536'"),
         ({**SRUN, "MASTER_PORT": "http"}, "MASTER_PORT: expected a number .*, got 'http'"),
     ],

@@ -158,6 +158,21 @@ def test_job_that_a_task_submits_is_a_single_process(cluster: Cluster) -> None:
     assert "SIZE 1." in output
 
 
+SPAWN_TWO_RANKS = """\
+export WORLD_SIZE=2 MASTER_ADDR=localhost MASTER_PORT=29500
+RANK=1 python raw.py &
+RANK=0 python raw.py
+wait
+"""
+
+
+def test_single_task_is_alone_unless_it_spawns_ranks(cluster: Cluster) -> None:
+    cluster.write("raw.py", GATHER)
+    cluster.write("task.sh", "python raw.py\n" + SPAWN_TWO_RANKS)
+    output = cluster.run("srun --ntasks=1 bash task.sh")
+    assert re.findall(r"SIZE (\d)", output) == ["1", "2", "2"]
+
+
 # ---- mistakes and failures -----------------------------------------------------------------------
 
 
@@ -165,6 +180,15 @@ def test_too_few_tasks_raise_an_error(cluster: Cluster) -> None:
     cluster.write("train.py", LIGHTNING)
     with pytest.raises(RuntimeError, match="expects 2 ranks, but SLURM started only 1"):
         cluster.run("srun --ntasks=1 python train.py")
+
+
+def test_rank_0_on_a_later_node_needs_an_address(cluster: Cluster) -> None:
+    cluster.write("raw.py", GATHER)
+    command = "srun --kill-on-bad-exit -n 2 -m arbitrary -w node02,node01 python raw.py"
+    with pytest.raises(RuntimeError, match="Set MASTER_ADDR and MASTER_PORT"):
+        cluster.run(command)
+    output = cluster.run(f"MASTER_ADDR=node02 MASTER_PORT=29500 {command}")
+    assert output.count("SIZE 2.") == 2
 
 
 def test_task_that_fails_at_its_start_frees_the_nodes(cluster: Cluster) -> None:
