@@ -150,6 +150,7 @@ def test_variables_count_if_the_slurm_task_is_invisible() -> None:
         ({"RANK": "2", "WORLD_SIZE": "2"}, "sets RANK=2, WORLD_SIZE=2, but"),
         ({"RANK": "-1", "WORLD_SIZE": "2"}, "sets RANK=-1, WORLD_SIZE=2, but"),
         ({"SLURM_PROCID": "4", "SLURM_NTASKS": "4"}, "sets SLURM_PROCID=4, but"),
+        ({**ONE_TASK, "WORLD_SIZE": "2", "LOCAL_RANK": "0"}, "sets WORLD_SIZE=2, LOCAL_RANK=0"),
         (POD, "PET_NNODES=4 is set, but torchrun did not start this process"),
         ({**IN_POD, "PET_NPROC_PER_NODE": "2"}, "PET_NPROC_PER_NODE=2 is set, but torchrun"),
         # These are complete, or consistent with a single process.
