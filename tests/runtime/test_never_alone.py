@@ -13,7 +13,7 @@ from unittest import mock
 import pytest
 import torch
 from lightning.fabric import Fabric
-from lightning.fabric.plugins.environments import LightningEnvironment
+from lightning.fabric.plugins.environments.lightning import LightningEnvironment
 from lightning.pytorch import LightningModule
 
 from adapters.fabric import FabricAdapter
