@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import pickle
+import weakref
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -326,3 +327,22 @@ def test_replicas_share_one_compiled_graph() -> None:
 def test_each_replica_is_a_full_model() -> None:
     for model in simulate(2, pickled_layer, partial(independent_replicas, init_sync=False)):
         assert_same(model(X), Layer(functional)(X))
+
+
+def test_a_shard_from_a_finished_job_keeps_no_activation_of_another_model_alive() -> None:
+    def program(adapter: Any) -> nn.Module:
+        layer = Layer(Exchange(Ring, adapter))
+        layer.keep_own()
+        rank_local(layer, layer.exchange, "experts", samples="own")
+        return layer
+
+    class Other(nn.Module):
+        def forward(self, x: Tensor) -> bool:
+            hidden = 2 * x
+            reference = weakref.ref(hidden)
+            _ = functional.all_reduce(x)
+            del hidden
+            return reference() is None
+
+    _shards = simulate(2, program)
+    assert Other()(X)
