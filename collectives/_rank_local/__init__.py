@@ -3,6 +3,7 @@
 ``parameters``        defines ``rank_local``, ``independent_replicas`` and ``RankLocalParameters``
 ``state``             stores a module's rank-local state, which the adapters drive
 ``selection``         finds the rank-local tensors and adds them to DDP's ignore list
+``patterns``          matches tensor names against the user's patterns
 ``grad_hooks``        scales their gradients during backward and averages them across replicas
 ``gradients``         implements gradient averaging, norms and ``GradScaler`` synchronization
 ``batch_checks``      checks that the ranks' first batches match ``samples=``

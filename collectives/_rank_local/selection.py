@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from dataclasses import dataclass, field
-from fnmatch import fnmatchcase
+from functools import cached_property
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from torch import Tensor, nn
@@ -12,15 +13,11 @@ from torch import distributed as dist
 from .._operations.host_values import CallKey, gather_json
 from .._training.ddp import named_tensors
 from .._utils.reporting import abbreviate, rank_error, see_docs
-from .._utils.torch_internals import (
-    ignored_by_ddp,
-    is_fsdp_or_zero_module,
-    set_ignored_by_ddp,
-    without_wrappers,
-)
+from .._utils.torch_internals import ignored_by_ddp, is_fsdp_or_zero_module, set_ignored_by_ddp
 from ..errors import ContextError
 from ..topology._group import group_along
 from ..topology.mesh import index_of_axis
+from .patterns import Index, find_matches, index_patterns
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -68,6 +65,14 @@ class Selection:
     samples: str = "own"
     dims: Mapping[str, int] = field(default_factory=dict)
 
+    def __getstate__(self) -> dict[str, Any]:
+        """Leave the cached index out of pickles."""
+        return {name: value for name, value in vars(self).items() if name != "_index"}
+
+    @cached_property
+    def _index(self) -> Index:
+        return index_patterns(self.names)
+
     @property
     def operation(self) -> str:
         """The name of the function that the user called."""
@@ -77,7 +82,7 @@ class Selection:
 
     def includes(self, key: str) -> bool:
         """Return whether a ``state_dict()`` or ``named_modules()`` key matches any of ``names``."""
-        return any(_matches(key, name) for name in self.names)
+        return bool(find_matches(self._index, key))
 
     def tensors(self) -> dict[str, Tensor]:
         """Return the rank-local parameters and buffers. Tied ones appear under every name."""
@@ -96,13 +101,21 @@ class Selection:
 
     def find_dims(self) -> dict[int, int]:
         """Map the ``id`` of each sliced rank-local tensor to the dimension it's split along."""
-        tensors = self.tensors()
+        matches = self._tensors_by_pattern()
         by_tensor = {}
         for pattern, dim in self.dims.items():  # A later pattern takes precedence.
-            for key, x in tensors.items():
-                if _matches(key, pattern):
-                    by_tensor[id(x)] = max(dim + x.dim(), 0) if dim < 0 else dim
+            for x in matches.get(pattern, []):
+                by_tensor[id(x)] = max(dim + x.dim(), 0) if dim < 0 else dim
         return by_tensor
+
+    def _tensors_by_pattern(self) -> dict[str, list[Tensor]]:
+        """Return the tensors for each pattern in ``names`` or ``dims`` that matches any."""
+        index = index_patterns([*self.names, *self.dims])
+        matches = defaultdict(list)
+        for key, x in self.tensors().items():
+            for pattern in find_matches(index, key):
+                matches[pattern].append(x)
+        return matches
 
     def find_placement(self, exchange: Exchange) -> ShardPlacement:
         """Return which shard this rank has, and which ranks are its replicas."""
@@ -126,14 +139,15 @@ class Selection:
         """Stop any future DDP wrapper from broadcasting or averaging the rank-local tensors."""
         names = list(self.tensors())
         _ignore_in_ddp(self.module, names)
+        inner_names = defaultdict(list)
+        for name in names:
+            parts = name.split(".")
+            for depth in range(1, len(parts)):
+                inner_names[".".join(parts[:depth])].append(".".join(parts[depth:]))
         # DDP might wrap a submodule instead, such as a GAN's generator.
         for key, inner in self.module.named_modules():
-            if inner is self.module:
-                continue
-            prefix = f"{key}."
-            inner_names = [name.removeprefix(prefix) for name in names if name.startswith(prefix)]
-            if inner_names:
-                _ignore_in_ddp(inner, inner_names)
+            if key in inner_names:
+                _ignore_in_ddp(inner, inner_names[key])
 
     def hide_future_buffers(self, ddp: DistributedDataParallel) -> None:
         """Stop DDP from broadcasting buffers that a shard registers later, e.g. a pruning mask."""
@@ -147,7 +161,7 @@ class Selection:
         Also check that every pattern in ``names`` matches a tensor on at least one rank.
         """
         self._check_spans_job(exchange)
-        local_report = [self._names_with_tensors(), repr((self.axis, self.samples))]
+        local_report = [list(self._tensors_by_pattern()), repr((self.axis, self.samples))]
         kind = tuple[list[str], str]
         options = []
         missing = {*self.names, *self.dims}
@@ -181,16 +195,6 @@ class Selection:
                 " axis=, both here and to every operation. exchange.rank and exchange.size will"
                 " then be global, so choose each shard by its coordinate along that axis.",
             )
-
-    def _names_with_tensors(self) -> list[str]:
-        """Return the patterns that match at least one parameter or buffer on this rank."""
-        keys = list(self.tensors())
-        found = []
-        for name in (*self.names, *self.dims):
-            has_tensor = any(_matches(key, name) for key in keys)
-            if has_tensor:
-                found.append(name)
-        return found
 
     def check_modules(self, exchange: Exchange) -> None:
         """Raise if a rank-local tensor has no data, or would be treated as replicated."""
@@ -255,11 +259,15 @@ class _NamesAndPatterns(set[str]):
         super().__init__(names)
         self._patterns = patterns
 
+    @cached_property
+    def _index(self) -> Index:
+        return index_patterns(self._patterns)
+
     def __contains__(self, key: object) -> bool:
         if super().__contains__(key):
             return True
         name = str(key).removeprefix("_orig_mod.")
-        return any(_matches(name, pattern) for pattern in self._patterns)
+        return bool(find_matches(self._index, name))
 
 
 def _ignore_in_ddp(module: nn.Module, names: Iterable[str]) -> None:
@@ -271,9 +279,3 @@ def _ignore_in_ddp(module: nn.Module, names: Iterable[str]) -> None:
         if "." not in name:
             ignored.add(f".{name}")  # DDP's reducer prefixes top-level parameters with a dot.
     set_ignored_by_ddp(module, ignored)
-
-
-def _matches(key: str, name: str) -> bool:
-    """Return whether a pattern matches a key or any of its parent modules."""
-    spellings = {key, without_wrappers(key)}  # Submodules may get wrapped after rank_local.
-    return any(fnmatchcase(x, name) or fnmatchcase(x, f"{name}.*") for x in spellings)
