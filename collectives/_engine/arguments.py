@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from .._utils.reporting import Ranked
     from .communicator import Communicator
 
+MAX_DIMS = 63  # PyTorch can only reduce 64 dimensions, and we add one for the ranks.
 _PLAIN_CLASSES = frozenset({Tensor, torch.nn.Parameter})
 _QUANTIZED = (torch.qint8, torch.quint8, torch.qint32, torch.quint4x2, torch.quint2x4)
 
@@ -33,7 +34,7 @@ def are_plain(tensors: Sequence[Any]) -> bool:
     for x in tensors:
         if type(x) not in _PLAIN_CLASSES:
             return False
-        if x.layout is not torch.strided or x.is_nested or x.is_meta:
+        if x.layout is not torch.strided or x.is_nested or x.is_meta or x.ndim > MAX_DIMS:
             return False
     return have_storage(tensors)
 
@@ -114,6 +115,11 @@ def _find_rejection_reason(x: Tensor) -> tuple[str, str] | None:
         )
     if x.is_meta:
         return "a meta tensor has no data to send", "To specify a result's shape, use like=."
+    if x.ndim > MAX_DIMS:
+        return (
+            f"expected a tensor with at most {MAX_DIMS} dimensions, got {x.ndim}",
+            "Merge some of its dimensions with reshape(), and split them again in the result.",
+        )
     return None
 
 
@@ -210,12 +216,13 @@ def check_number_of_tensors(where: Ranked, plan: Plan, routes: Iterable[Route]) 
     for route in routes:
         most = max(most, len(route.outgoing.indices), len(route.incoming.indices))
     if most > MAX_GRADIENTS:
-        raise rank_error(
-            where,
-            plan.operation,
-            f"expected at most {MAX_GRADIENTS} tensors per peer in grad mode, got {most}",
-            "Split them across multiple calls.",
-        )
+        raise too_many_tensors_error(where, plan.operation, most)
+
+
+def too_many_tensors_error(where: Ranked, operation: str, count: int) -> Exception:
+    """Build the error for a call in grad mode that has more than ``MAX_GRADIENTS`` tensors."""
+    problem = f"expected at most {MAX_GRADIENTS} tensors per peer in grad mode, got {count}"
+    return rank_error(where, operation, problem, "Split them across multiple calls.")
 
 
 # ---- fill ----------------------------------------------------------------------------------------
