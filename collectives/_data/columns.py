@@ -23,12 +23,14 @@ from torch import Tensor
 from .._engine.arguments import validate_tensor
 from .._operations.pytrees.discovery import CustomContainerError, encode_structure
 from .._operations.pytrees.flatten import (
+    MAX_DEPTH,
     Container,
     flatten,
     is_tensor_or_array,
     is_value,
     may_contain_records,
     open_container,
+    too_deep,
 )
 from .._utils.duck_typing import is_instance
 from .._utils.precision import cat
@@ -106,7 +108,7 @@ class Columns:
         """Add the output for a batch or a single sample, and return how many rows it has."""
         specs = {}
         lengths = {}
-        for path, node, container in _walk(output, "", is_batch=is_batch):
+        for path, node, container in _walk(output, "", depth=1, is_batch=is_batch):
             if container is not None:
                 if container.unsendable:
                     flatten(output, self._exchange, NAME)  # Raises an error that includes a hint.
@@ -157,7 +159,7 @@ class Columns:
             return spec, leaf
 
         unchecked = self._select_unchecked(leaf) if type(leaf) is list else leaf
-        tensors = _checked_tensors(unchecked, name + path, self._exchange)
+        tensors = _checked_tensors(unchecked, name + path, self._exchange, is_batch=is_batch)
         spec, rows = _to_rows(leaf, tensors, name + path, is_batch=is_batch)
         if isinstance(rows, Tensor):
             spec = spec._replace(padding=self._find_padding(path))
@@ -235,7 +237,9 @@ def rebuild(template: Any, columns: Mapping[str, object], path: str = "") -> Any
     return container.build([rebuild(child, columns, at) for at, child in children.items()])
 
 
-def _walk(node: Any, path: str, *, is_batch: bool) -> Iterator[tuple[str, Any, Container | None]]:
+def _walk(
+    node: Any, path: str, depth: int, *, is_batch: bool
+) -> Iterator[tuple[str, Any, Container | None]]:
     """Yield ``(path, node, contents)`` for each non-``None`` node. Columns have no contents."""
     if node is None:
         return
@@ -248,8 +252,10 @@ def _walk(node: Any, path: str, *, is_batch: bool) -> Iterator[tuple[str, Any, C
     container = None if is_column else open_container(node)
     yield path, node, container
     if container is not None:
+        if depth >= MAX_DEPTH:
+            raise SampleError(*too_deep(f"output{path:.40}..."))
         for child_path, child in _children(node, container, path).items():
-            yield from _walk(child, child_path, is_batch=is_batch)
+            yield from _walk(child, child_path, depth + 1, is_batch=is_batch)
 
 
 def _children(node: Any, container: Container, path: str) -> dict[str, Any]:
@@ -287,7 +293,7 @@ def _to_rows(
     return FieldSpec(kind, str(rows.dtype).removeprefix("torch."), row_shape), rows
 
 
-def _checked_tensors(leaf: Any, name: str, exchange: Exchange) -> list[Tensor]:
+def _checked_tensors(leaf: Any, name: str, exchange: Exchange, *, is_batch: bool) -> list[Tensor]:
     """Return the tensors in a field. Raise an error if any of its contents can't be sent."""
     if _is_string_array(leaf):
         return []
@@ -299,7 +305,8 @@ def _checked_tensors(leaf: Any, name: str, exchange: Exchange) -> list[Tensor]:
             "Outputs can contain tensors, strings, paths, numbers, and arrays of numbers or"
             f" strings. {see_docs('errors.md#unsupported-outputs')}",
         ) from None
-    tensors = flatten(leaf, exchange, NAME).tensors
+    rows = leaf if is_batch else [leaf]
+    tensors = flatten((rows,), exchange, NAME).tensors  # The rows will be sent inside a tuple.
     if any(is_instance(x, "ShardedTensor") for x in tensors):
         hint = "Call collectives.parallel.full_tensor on the output before appending it."
         raise SampleError(f"{name} contains a ShardedTensor", hint)

@@ -31,7 +31,7 @@ from torch import Tensor
 from .._operations.collective_call import CollectiveCall
 from .._operations.host_values import CallKey, gather_bytes
 from .._operations.pytrees.discovery import decode_tree, decode_values, encode_tree, encode_values
-from .._operations.pytrees.flatten import unflatten
+from .._operations.pytrees.flatten import too_deep, unflatten
 from .._operations.pytrees.send import flatten_checked
 from .._operations.relay import relay_gather
 from .._utils.compiler import disable_compile
@@ -218,6 +218,8 @@ def gather_samples(
         manifest, local_ids = _read_local_outputs(outputs, ids, loader, columns, exchange)
     except SampleError as error:
         manifest = _SampleManifest(error=error.args)
+    except RecursionError:
+        manifest = _SampleManifest(error=too_deep("the outputs or ids"))
     except Exception as error:  # noqa: BLE001 - Raising on just this rank would hang the others.
         cause = error
         problem = f"cannot read the arguments: {type(error).__name__}: {error}"

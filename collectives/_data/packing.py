@@ -18,30 +18,38 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from .._operations.pytrees.flatten import is_value
+from .._operations.pytrees.flatten import MAX_DEPTH, is_value
 from .._utils.precision import cat
 
 _MAX_ELEMENTS = 2**14  # For larger tensors, the extra copies would cost more than packing saves.
 _MIN_RECORDS = 3  # With fewer records per layout, it's cheaper to send them unpacked.
 
 
-def record_layout(node: Any) -> Hashable:
-    """Return a key describing how to validate and pack a record, or ``None`` to send it as is."""
+def record_layout(node: Any, depth: int = 2) -> Hashable:
+    """Return a key describing how to validate and pack a record, or ``None`` to send it as is.
+
+    ``depth`` is the number of containers around the node after packing, which adds two per dict.
+    """
     if type(node) is Tensor and node.numel() <= _MAX_ELEMENTS:
         return node.dtype, node.dim(), node.device, node.layout, node.is_nested
     if type(node) is np.ndarray and node.size <= _MAX_ELEMENTS:
         return node.dtype, node.ndim
-    if type(node) is dict and node:
-        fields = tuple(map(record_layout, node.values()))
+    if type(node) is dict and node and depth + 2 < MAX_DEPTH:
+        fields = []
+        for child in node.values():
+            fields.append(record_layout(child, depth + 2))
+            if fields[-1] is None:  # Stop here, or a record with two cycles would take forever.
+                return None
         keys = repr(tuple(node))  # Use repr, since 1 and True would compare equal as keys.
-        return None if None in fields else (keys, fields)
-    return "value" if node is None or is_value(node) else None
+        return keys, tuple(fields)
+    return "value" if node is None or is_value(node, depth) else None
 
 
-def pack(rows: list[Any]) -> tuple[list[Any], Tensor | None]:
+def pack(rows: list[Any]) -> tuple[Any, ...]:
     """Group the rows by layout and pack each group.
 
-    If there are multiple groups, also return each row's position, so that we can restore the order.
+    The result starts with each row's position (``None`` for a single group), so that we can restore
+    the order. The groups follow.
     """
     layouts = list(map(record_layout, rows))
     counts = Counter(layouts)
@@ -57,10 +65,11 @@ def pack(rows: list[Any]) -> tuple[list[Any], Tensor | None]:
         records = [rows[index] for index in selected]
         groups.append(records if layout in (None, "value") else _to_fields(records))
         order += selected
-    return groups, torch.tensor(order, device="cpu").argsort() if len(groups) > 1 else None
+    positions = torch.tensor(order, device="cpu").argsort() if len(groups) > 1 else None
+    return positions, *groups
 
 
-def unpack(groups: list[Any], positions: Tensor | None) -> list[Any]:
+def unpack(positions: Tensor | None, *groups: Any) -> list[Any]:
     """Invert :func:`pack`. Each returned tensor has its own storage."""
     rows = [row for group in groups for row in _to_rows(group)]
     return rows if positions is None else [rows[position] for position in positions.tolist()]

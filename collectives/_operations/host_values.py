@@ -20,6 +20,7 @@ import numpy as np
 import torch
 
 from .._engine import request
+from .._engine.arguments import MAX_DIMS
 from .._engine.call import prepare_call
 from .._protocol.dissemination import dissemination
 from .._protocol.plan import Plan, Spec, Transfer, spec_of
@@ -46,7 +47,6 @@ _CPU = torch.device("cpu")
 _LENGTH_BYTES = 8
 _FIRST_BLOCK_BYTES = 512  # Messages to a neighbor that fit in this block need only one exchange.
 _INLINE_BYTES = _FIRST_BLOCK_BYTES - _LENGTH_BYTES
-_MAX_DIMS = 64
 _MAX_EXTENT = 2**56  # If a tensor's sizes multiply to more than this, its strides could overflow.
 
 
@@ -313,7 +313,7 @@ def reject_metadata(
 
 
 def _is_possible_shape(shape: Sequence[int]) -> bool:
-    if len(shape) > _MAX_DIMS:
+    if len(shape) > MAX_DIMS:
         return False
     extent = 1
     for size in shape:

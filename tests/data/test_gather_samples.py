@@ -187,7 +187,7 @@ def test_records_of_different_layouts_keep_their_order_and_their_own_memory() ->
 
 def test_records_with_unique_keys_are_sent_unpacked() -> None:
     rare = [{f"{i}.png": torch.ones(1)} for i in range(4)]
-    groups, _ = pack([*rare, *[{"x": 1}] * 3])
+    _, *groups = pack([*rare, *[{"x": 1}] * 3])
     assert groups == [rare, (["x"], [[1, 1, 1]])]
 
 

@@ -42,7 +42,7 @@ Scalar = bool | int | float | str | Path
 Rows = list[Any] | tuple[Any, ...]
 Value = Scalar | Rows
 
-_MAX_DEPTH = 100
+MAX_DEPTH = 100  # The number of containers that can be nested inside each other.
 _ARRAY_SIGNATURE = "array"
 _DYNAMO_LISTS_ATTRIBUTES = torch.__version__ >= "2.13"
 _PATH_TYPE = type(Path())  # PosixPath or WindowsPath
@@ -263,11 +263,14 @@ def _has_strings(data: object) -> bool:
     return isinstance(data, (str, Path))
 
 
-def is_value(node: object) -> bool:
-    """Return whether a node is a Python scalar, or a sequence with one item per sample."""
+def is_value(node: object, depth: int = 0) -> bool:
+    """Return whether a node is a Python scalar, or a sequence with one item per sample.
+
+    ``depth`` is the number of containers around the node, which count toward ``MAX_DEPTH``.
+    """
     if type(node) is list:
-        return _is_plain(node, depth=0)
-    if type(node) is tuple:
+        return _is_plain(node, depth)
+    if type(node) is tuple and depth < MAX_DEPTH:
         return all(isinstance(item, (str, Path)) and _is_scalar(item) for item in node)
     return _is_scalar(node)
 
@@ -276,12 +279,10 @@ def _is_plain(node: Any, depth: int) -> bool:
     """Return whether a node is a scalar, ``None``, or a list, tuple or dict of plain data."""
     if node is None or _is_scalar(node):
         return True
-    if depth > _MAX_DEPTH:
+    if depth >= MAX_DEPTH:
         return False
     if type(node) is dict:
-        keys = list(node)
-        values = list(node.values())
-        return _is_plain(keys, depth + 1) and _is_plain(values, depth + 1)
+        return _is_plain(list(node), depth) and _is_plain(list(node.values()), depth)
     if type(node) not in (list, tuple):
         return False
     for item in node:  # noqa: SIM110 - Dynamo would evaluate all items of a generator.
@@ -329,16 +330,15 @@ def _flatten_into(
         return _TENSOR_SPEC
     if tree is None:
         return TreeSpec("None")
-    if is_value(tree):
+    if is_value(tree, len(path)):
         values.append(tree)
         return TreeSpec("value", num_values=1)
     if is_tensor_or_array(tree):
         tensors.append(torch.from_numpy(tree.copy()))  # The array may be read-only or reversed.
         return TreeSpec(_ARRAY_SIGNATURE, num_tensors=1)
 
-    if len(path) > _MAX_DEPTH:
-        problem = f"the tree contains itself at {_format_path(path[:8])}..."
-        raise rank_error(where, operation, problem, "Remove the cycle.")
+    if len(path) >= MAX_DEPTH:
+        raise rank_error(where, operation, *too_deep(f"{_format_path(path[:8])}..."))
     node = open_container(tree)
     if node is None or node.unsendable:
         raise _cannot_flatten(tree, node, where, operation, path)
@@ -371,6 +371,15 @@ def _flatten_into(
         num_values=num_values,
         build=node.build,
         children=tuple(children),
+    )
+
+
+def too_deep(location: str) -> tuple[str, str]:
+    """Return the problem and the hint for a container that's nested too deeply."""
+    return (
+        f"expected at most {MAX_DEPTH} levels of containers, got more in {location}",
+        "If a container contains itself, remove the cycle. Otherwise, use fewer levels, e.g. one"
+        " dict with keys like 'a.b'.",
     )
 
 
