@@ -56,6 +56,11 @@ if torch.__version__ < "2.8.dev0":  # Allow 2.8 prereleases, e.g. in NVIDIA's co
         f"torch-collectives needs torch 2.8 or newer, but found {torch.__version__}. Upgrade torch."
     )
 
+from ._utils.torch_version import explain_missing_names as _explain_missing_names
+
+with _explain_missing_names():
+    from ._utils import torch_internals as _torch_internals  # noqa: F401
+
 from . import errors, functional
 from ._data.even_steps import even_steps
 from ._data.gather_samples import gather_samples

@@ -18,6 +18,7 @@ from .._protocol.messages import differentiable
 from .._utils.overrides import override, restore
 from .._utils.precision import widest_float
 from .._utils.torch_internals import SCALER_UNSCALE_METHOD, preserve_version_counter
+from .._utils.torch_version import require
 from .._utils.values import format_arguments
 
 if TYPE_CHECKING:
@@ -175,6 +176,8 @@ def share_overflows(scaler: object, exchange: Exchange | None) -> None:
     if exchange is None:
         restore(scaler, SCALER_UNSCALE_METHOD)
     else:
+        # If PyTorch renamed the method, our override would silently never be called.
+        require(torch.GradScaler, SCALER_UNSCALE_METHOD)
         override(scaler, SCALER_UNSCALE_METHOD, partial(_unscale, exchange))
 
 

@@ -13,6 +13,7 @@
 ``precision``        accumulates fp16 and bf16 values in float32
 ``reporting``        formats error messages and tables
 ``torch_internals``  wraps the private PyTorch APIs that the core library uses
+``torch_version``    explains that this version of PyTorch is missing one of those APIs
 ``tracebacks``       removes this library's frames from tracebacks
 ``unused_results``   rejects a call whose result is thrown away
 ``values``           normalizes arguments so that they can be compared across ranks

@@ -44,6 +44,11 @@ operations that gather the full tensor.
 # - _core            re-exports the core's private names.
 # - torch_internals  wraps private PyTorch APIs.
 
+from ._core import explain_missing_names as _explain_missing_names
+
+with _explain_missing_names():
+    from . import torch_internals as _torch_internals  # noqa: F401
+
 from .context import context_parallel
 from .conversion import remove_parallelism
 from .distribute import from_local, shard, to_local

@@ -13,6 +13,8 @@ from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
 import torch
 
+from ._core import explain_missing_names, is_instance, require
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
     from contextlib import AbstractContextManager
@@ -22,6 +24,22 @@ if TYPE_CHECKING:
 
 R = TypeVar("R")
 T = TypeVar("T", bound=torch.Tensor)
+
+# The names that the functions below use without `explain_missing_names`. See `torch_version.py`.
+require(
+    torch,
+    """
+    _C.DisableTorchFunction _C._SetExcludeDispatchKeyGuard _C._dispatch_has_kernel_for_dispatch_key
+    _C._dynamo.eval_frame.set_eval_frame _C._set_conj _C._set_grad_enabled _C._set_neg
+    _C._set_throw_on_mutable_data_ptr _decomp.decomposition_table
+    Tensor._backward_hooks Tensor._make_wrapper_subclass
+    nn.functional.handle_torch_function nn.functional.has_torch_function
+    nn.modules.module._global_forward_hooks nn.modules.module._global_backward_hooks
+    nn.modules.module._global_backward_pre_hooks ops.aten._has_compatible_shallow_copy_type
+    ops.aten.add.Tensor._op_dk ops.aten.add.Tensor._schema
+    """,
+)
+require(torch.nn.Module(), "_forward_pre_hooks _forward_hooks _backward_pre_hooks _backward_hooks")
 
 # ---- autograd ------------------------------------------------------------------------------------
 
@@ -294,8 +312,9 @@ def is_unobserved_parameter(x: Tensor) -> bool:
 def preserve_fsdp_forward_order(model: torch.nn.Module) -> Iterator[None]:
     """Hide this block's forward passes from FSDP2, so that backward doesn't prefetch for them."""
 
+    @explain_missing_names()
     def orders() -> dict[int, list[Any]]:
-        modules: list[Any] = [m for m in model.modules() if hasattr(m, "_get_fsdp_state")]
+        modules: list[Any] = [m for m in model.modules() if is_instance(m, "FSDPModule")]
         found = [getattr(m._get_fsdp_state()._comm_ctx, "post_forward_order", []) for m in modules]
         return {id(order): order for order in found if order}
 
@@ -303,4 +322,5 @@ def preserve_fsdp_forward_order(model: torch.nn.Module) -> Iterator[None]:
     yield
     for key, order in orders().items():
         while len(order) > lengths.get(key, 0):
-            order.pop()._post_forward_indices.pop()
+            with explain_missing_names():
+                order.pop()._post_forward_indices.pop()
