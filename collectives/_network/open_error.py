@@ -24,7 +24,7 @@ import torch
 import torch.distributed as dist
 
 from .._protocol.description import describe
-from .._utils.torch_internals import progress_of_default_group
+from .._utils.torch_internals import count_collectives
 from ..errors import ExchangeError
 from .failed_exit import Counters, FailedExit, uses_nccl
 
@@ -49,7 +49,7 @@ class OpenError:
         if not (_is_fatal(error) and uses_nccl()):
             return
         self._is_in_subgroup = is_in_subgroup
-        self._progress = progress_of_default_group()
+        self._progress = _read_progress()
         if not self.is_open:
             self.is_open = True
             self._watch_sys_exit()
@@ -97,7 +97,7 @@ class OpenError:
         if not uses_nccl():
             return None
         has_failed = _follows_fatal_error(uncaught) or bool(self._exit_reason)
-        if self.is_open and not has_failed and progress_of_default_group() != self._progress:
+        if self.is_open and not has_failed and _read_progress() != self._progress:
             self.close()  # The ranks went on without this library.
         # With sys.exit(main()), the except clause is already over. That could also be an unrelated
         # failure, so we only count it if the error involved every rank that we might then kill.
@@ -128,6 +128,12 @@ class OpenError:
             original(status)
 
         sys.exit = record_and_exit
+
+
+def _read_progress() -> object:
+    """Return a value that changes whenever the default group is replaced or runs a collective."""
+    assert dist.group.WORLD is not None
+    return id(dist.group.WORLD), count_collectives(dist.group.WORLD)
 
 
 def _is_fatal(error: BaseException) -> bool:
