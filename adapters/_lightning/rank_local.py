@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from collectives._rank_local.checkpoint_file import write_file
+from collectives._rank_local.file_io import write_file
 from collectives._rank_local.gradients import share_overflows
 from collectives._rank_local.state import find_rank_local_state
 from collectives._utils.reporting import see_docs
@@ -27,7 +27,9 @@ _Strategy: Any = object  # A placeholder for the strategy class that the mixin i
 class RankLocalMixinBase(_Strategy):  # type: ignore[misc]
     """The base class for the Trainer and Fabric versions of ``RankLocalMixin``."""
 
-    def _find_writer(self, storage_options: object) -> Callable[..., object]:
+    def _find_writer(
+        self, storage_options: object, *, follow_link: bool = True
+    ) -> Callable[..., object]:
         """Return the function for writing checkpoints: the user's plugin if any, otherwise ours.
 
         We avoid Lightning's default writer because it keeps a second copy of the file in memory and
@@ -35,7 +37,7 @@ class RankLocalMixinBase(_Strategy):  # type: ignore[misc]
         """
         plugin = self.checkpoint_io
         if type(plugin).__name__ == "TorchCheckpointIO" and storage_options is None:
-            return write_file
+            return partial(write_file, follow_link=follow_link)
         return partial(plugin.save_checkpoint, storage_options=storage_options)
 
 

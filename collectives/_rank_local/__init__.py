@@ -11,6 +11,8 @@
 ``provenance``        defines the metadata that records which shard a state dict contains
 ``save_load``         coordinates saving and loading a checkpoint across ranks
 ``checkpoint_file``   defines the file format, and gathers the shards on rank 0
+``serialization``     serializes per-rank state, and decides how far to trust it
+``file_io``           reads files, and replaces them safely
 ``resharding``        converts checkpoint entries between the shards and the full model
 
 This package only depends on PyTorch. ``adapters/_lightning/strategy.py`` connects it to Lightning.

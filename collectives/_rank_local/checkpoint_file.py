@@ -8,39 +8,33 @@ it differs from rank 0's. That state stays serialized until the same rank loads 
 from __future__ import annotations
 
 import hashlib
-import io
-import os
 import warnings
-import zlib
 from contextlib import suppress
 from functools import partial, reduce
 from operator import getitem
 from typing import TYPE_CHECKING, Any
 
-import numpy as np
 import torch
-from fsspec.core import url_to_fs
-from fsspec.implementations.local import LocalFileSystem
 from torch import Tensor
 
 from .._engine.autograd.communicate import communicate
 from .._operations.host_values import CallKey, gather_json
 from .._protocol.plan import Plan, Transfer, spec_of
 from .._training.coordination import run_on_all_ranks
-from .._utils.reporting import rank_error
 from .._utils.torch_internals import pytree, state_dict_metadata, with_metadata
 from ..errors import CheckpointError
+from .file_io import read_file
 from .provenance import SLICE_SIZES_KEY, without_provenance
 from .resharding import FULL_MODEL, MISSING, PARAMS, is_by_shard
+from .serialization import Sealed, deserialize, needs_trust, serialize
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Callable, Iterator, Mapping
 
     from ..exchange import Exchange
+    from .file_io import Checkpoint, Path
     from .resharding import Location, Resharder, Scope
 
-    Checkpoint = dict[str, Any]
-    Path = str | os.PathLike[str]
     # Maps the checkpoint keys that are known to contain model weights or optimizer state to their
     # scopes. An empty scope means the key is known to contain neither. Under any other key, we
     # search for the model's tensor names.
@@ -49,6 +43,7 @@ if TYPE_CHECKING:
 _SAVE = "save_checkpoint"
 _BY_RANK = "by_rank"
 _CHUNK_BYTES = 8 << 20
+_load_weights = partial(deserialize, weights_only=True)
 
 
 def read_checkpoint(path: Path, *, weights_only: bool = True) -> list[Checkpoint]:
@@ -87,7 +82,7 @@ def read_checkpoint(path: Path, *, weights_only: bool = True) -> list[Checkpoint
     checkpoints = []
     for shard in range(max(counts, default=1)):
         rest = rests.get(shard, {})
-        local = {key: _deserialize(x, weights_only=weights_only) for key, x in rest.items()}
+        local = {key: deserialize(x, weights_only=weights_only) for key, x in rest.items()}
         checkpoints.append(_extract_shard(full, shard, local))
     return checkpoints
 
@@ -113,77 +108,16 @@ def _extract_shard(tree: Any, shard: int, local: Any = MISSING) -> Any:
     return version
 
 
-def read_file(path: Path, *, weights_only: bool = True) -> Checkpoint:
-    """Read a file with ``torch.load``."""
-    filesystem, plain_path = url_to_fs(str(path))
-    with filesystem.open(plain_path, "rb") as file:
-        checkpoint: Checkpoint = torch.load(file, map_location="cpu", weights_only=weights_only)
-    return checkpoint
-
-
-def write_file(checkpoint: Checkpoint, path: Path) -> None:
-    """Write a file with ``torch.save``, replacing the old one only once the new one is complete."""
-    filesystem, target = url_to_fs(str(path))
-    if filesystem.isdir(target):
-        raise CheckpointError(f"{_SAVE}: {path} is a directory. Pass a file path instead.")
-    directory, _, name = target.rpartition("/")
-    # Keep the checkpoint's name out of the temporary file's name, or Lightning would mistake the
-    # partial file for a checkpoint.
-    unfinished = f"{directory}/.saving-{zlib.crc32(name.encode()):08x}"
-    filesystem.makedirs(directory, exist_ok=True)
-    try:
-        with filesystem.open(unfinished, "wb") as file:
-            torch.save(checkpoint, file)
-        if isinstance(filesystem, LocalFileSystem):
-            os.replace(unfinished, target)  # noqa: PTH105 - On Windows, mv() would copy over it.
-        else:
-            filesystem.mv(unfinished, target)
-    finally:
-        with suppress(OSError):
-            filesystem.rm(unfinished)
-
-
-def choose_path(exchange: Exchange, paths: list[str], leader: int) -> str:
-    """Return the file that this rank should load, given the path that each rank passed.
-
-    Args:
-        exchange: An Exchange over all ranks.
-        paths: Each rank's path. A file name can include a per-rank metric, but only rank 0 writes
-            files, so a rank whose file doesn't exist gets the leader's, or else rank 0's.
-        leader: The first rank that works on the same model as this one.
-    """
-    own = paths[exchange.rank]
-    other = paths[leader]
-    if not _exists(own):
-        return next(filter(_exists, [other, paths[0]]), own)
-    if own != other and _exists(other) and _checksum_file(own) != _checksum_file(other):
-        raise rank_error(
-            exchange,
-            "load_checkpoint",
-            f"this rank was given {own}, but rank {leader} was given a different file, {other}",
-            "Ranks that share a model have to load the same checkpoint, so pass the same path on"
-            " all of them. If you saved one file per rank with torch.save, load each one with"
-            " torch.load and load_state_dict.",
-            kind=CheckpointError,
-        )
-    return own
-
-
-def _exists(path: str) -> bool:
-    filesystem, plain_path = url_to_fs(path)
-    return bool(filesystem.exists(plain_path))
-
-
-def _checksum_file(path: str) -> bytes:
-    filesystem, plain_path = url_to_fs(path)
-    digest = hashlib.sha256()
-    with filesystem.open(plain_path) as file:
-        while block := file.read(2**20):
-            digest.update(block)
-    return digest.digest()
-
-
 # ---- saving --------------------------------------------------------------------------------------
+
+
+def check_keys(checkpoint: Checkpoint, path: Path) -> None:
+    """Raise an error if a checkpoint uses the key that the file format needs for itself."""
+    if _BY_RANK in checkpoint:
+        raise CheckpointError(
+            f"{_SAVE}: cannot save {path}, because the key {_BY_RANK!r} is reserved for per-rank"
+            " state. Use a different key."
+        )
 
 
 @torch.no_grad()
@@ -202,8 +136,8 @@ def gather_full_checkpoint(
     rank0_summary = set(gather_json(exchange, CallKey(_SAVE), summary, list[str])[0])
     local = together(partial(contribution.select, rank0_summary, is_first=is_first))
 
-    outline = {} if is_first else pytree.tree_map_only(_is_large, lambda x: x.to("meta"), local)
-    message = together(partial(_serialize, outline))
+    outline = {} if is_first else _outline(local)
+    message = together(partial(serialize, outline))
     gathered: Any = exchange.gather((message, len(message)), 0)
     by_rank = [local]
 
@@ -212,7 +146,7 @@ def gather_full_checkpoint(
             return {}
         messages, lengths = gathered
         for other in messages.split(lengths)[1:]:
-            tree = _deserialize(other, weights_only=True)
+            tree = _load_weights(other)
             empty = partial(torch.empty_like, device="cpu")
             by_rank.append(pytree.tree_map_only(_is_large, empty, tree))
         return contribution.merge(by_rank)
@@ -252,7 +186,7 @@ class _Contribution:
 
         rest = _map(self._resharder, remove, self._checkpoint, self._scopes)
         lines += map(repr, _find_dicts(rest, ()))
-        return lines + [_digest(key, _serialize(value)) for key, value in rest.items()]
+        return lines + [_digest(key, serialize(value)) for key, value in rest.items()]
 
     def _describe(self, at: Location, value: Any) -> str:
         """Identify an entry by its location.
@@ -261,7 +195,7 @@ class _Contribution:
         value. Data under an unknown key could differ across ranks even if it's stored under a
         shared tensor's name.
         """
-        return repr(at) if at[0] in self._scopes else _digest(repr(at), _serialize(value))
+        return repr(at) if at[0] in self._scopes else _digest(repr(at), serialize(value))
 
     def select(self, rank0_summary: set[str], *, is_first: bool) -> dict[str, Any]:
         """Return what this rank needs to add to the file, given rank 0's summary."""
@@ -281,11 +215,16 @@ class _Contribution:
         rest = _map(resharder, take, self._checkpoint, self._scopes)
         differing = {}
         for key, value in {} if is_first else rest.items():
-            serialized = _serialize(value)
+            serialized = serialize(value)
             if _digest(key, serialized) not in rank0_summary:
                 differing[key] = serialized
-        shard = resharder.placement.shard
-        return {"shard": shard, "entries": entries, "rest": differing, "metadata": self._metadata}
+        return {
+            "shard": resharder.placement.shard,
+            "entries": entries,
+            "sealed": [] if is_first else _seal_untrusted(entries),
+            "rest": differing,
+            "metadata": self._metadata,
+        }
 
     def merge(self, by_rank: list[dict[str, Any]]) -> Checkpoint:
         """Build the full checkpoint on rank 0 from every rank's :meth:`select` result."""
@@ -293,7 +232,8 @@ class _Contribution:
         entries: dict[tuple[Location, str], dict[int, Any]] = {}
         for other in by_rank:
             for at, (name, value) in other["entries"].items():
-                entries.setdefault((at, name), {})[other["shard"]] = value
+                stored = Sealed(value) if at in other["sealed"] else value
+                entries.setdefault((at, name), {})[other["shard"]] = stored
         for (at, name), by_shard in entries.items():
             _container(full, at)[at[-1]] = self._resharder.merge(name, by_shard)
         for key in {at[0] for at, _ in entries if len(at) == 2} | self._metadata.keys():
@@ -322,6 +262,21 @@ def _is_large(x: object) -> bool:
     """
     is_plain = type(x) in (Tensor, torch.nn.Parameter)
     return is_plain and x.layout is torch.strided and x.dim() > 0 and not x.is_quantized  # type: ignore[attr-defined]
+
+
+def _outline(tree: object) -> Any:
+    return pytree.tree_map_only(_is_large, lambda x: x.to("meta"), tree)
+
+
+def _seal_untrusted(entries: dict[Location, tuple[str, Any]]) -> list[Location]:
+    """Serialize in place the entries that rank 0 can't safely unpickle, and return their keys."""
+    if not needs_trust(_outline(entries)):
+        return []
+    sealed = [at for at, entry in entries.items() if needs_trust(_outline(entry))]
+    for at in sealed:
+        name, value = entries[at]
+        entries[at] = (name, serialize(value))
+    return sealed
 
 
 def _chunks(tree: object) -> Iterator[Tensor]:
@@ -354,10 +309,12 @@ def select_local_checkpoint(
     resharder: Resharder,
     full: Checkpoint,
     scopes: Scopes,
-    *,
-    weights_only: bool | None = None,
+    load: Callable[[Tensor], Any] = _load_weights,
 ) -> Checkpoint:
-    """Extract this rank's checkpoint from the full model's checkpoint, without communicating."""
+    """Extract this rank's checkpoint from the full model's checkpoint, without communicating.
+
+    ``load`` deserializes the values that only this rank saved.
+    """
     entries = {}
 
     def select(at: Location, name: str, value: Any) -> Any:
@@ -379,7 +336,7 @@ def select_local_checkpoint(
             )
         return local
     _, rest = by_rank[exchange.rank]
-    local.update({key: _deserialize(x, weights_only=weights_only) for key, x in rest.items()})
+    local.update({key: load(x) for key, x in rest.items()})
     for at, value in entries.items():
         if at[0] in rest and value is not MISSING:
             with suppress(LookupError):  # Rank 0 may have an optimizer that this rank doesn't.
@@ -402,20 +359,6 @@ def _map(resharder: Resharder, function: Any, checkpoint: Checkpoint, scopes: Sc
 
 def _container(checkpoint: Checkpoint, at: Location) -> Any:
     return reduce(getitem, at[:-1], checkpoint)
-
-
-def _serialize(value: object) -> Tensor:
-    """Serialize with ``torch.save``, producing the same bytes regardless of this rank's device."""
-    file = io.BytesIO()
-    if any(isinstance(x, Tensor) and not x.is_cpu for x in pytree.tree_leaves(value)):
-        value = pytree.tree_map_only(Tensor, lambda x: x if x.is_meta else x.cpu(), value)
-    torch.save(value, file)
-    return torch.from_numpy(np.frombuffer(file.getbuffer(), dtype=np.uint8))
-
-
-def _deserialize(serialized: Tensor, *, weights_only: bool | None) -> Any:
-    file = io.BytesIO(serialized.cpu().numpy().data)
-    return torch.load(file, map_location="cpu", weights_only=weights_only)
 
 
 def _digest(key: str, serialized: Tensor) -> str:

@@ -12,7 +12,7 @@ from torch.nn.parallel import DistributedDataParallel
 from .._utils.reporting import at_rank, see_docs
 from ..errors import ArgumentError, ContextError
 from ..exchange import Exchange
-from .checkpoint_file import read_file, write_file
+from .file_io import read_file, write_file
 from .gradients import share_overflows
 from .save_load import read_local_checkpoint, write_checkpoint
 from .selection import Selection
@@ -21,7 +21,7 @@ from .state import RankLocalState
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
-    from .checkpoint_file import Checkpoint, Path
+    from .file_io import Checkpoint, Path
 
 
 def rank_local(

@@ -20,14 +20,17 @@ from .._training.coordination import run_on_all_ranks, sync_despite_failure
 from .._utils.reporting import rank_error
 from .._utils.torch_internals import pytree
 from ..errors import CheckpointError, ExchangeMismatch
-from .checkpoint_file import choose_path, gather_full_checkpoint, select_local_checkpoint
+from .checkpoint_file import check_keys, gather_full_checkpoint, select_local_checkpoint
+from .file_io import choose_path
 from .resharding import FULL_MODEL, Resharder, is_by_shard
+from .serialization import deserialize_like_file
 from .state import find_rank_local_state
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
-    from .checkpoint_file import Checkpoint, Path, Scopes
+    from .checkpoint_file import Scopes
+    from .file_io import Checkpoint, Path
     from .resharding import Scope
     from .state import RankLocalState
 
@@ -54,6 +57,9 @@ def write_checkpoint(
     """
     world = local_state.control_exchange
     sync_despite_failure(world, "save_checkpoint")
+    run_on_all_ranks(
+        world, "save_checkpoint", partial(check_keys, checkpoint, path), CheckpointError
+    )
     resharder = Resharder(local_state.selection, world)
     local_state.weights.check_shard_id(local_state.weights.shard_id, resharder.placement)
     named = _name_parameters(local_state, resharder, checkpoint, state)
@@ -93,8 +99,7 @@ def read_local_checkpoint(
         path: The file to read.
         state: See :func:`write_checkpoint`.
         read: The function that reads the file.
-        options: Keyword arguments for ``read``. ``weights_only`` also applies when deserializing
-            this rank's per-rank state.
+        options: Keyword arguments for ``read``.
     """
     world = local_state.control_exchange
     scopes = _find_scopes(local_state, state)
@@ -111,9 +116,8 @@ def read_local_checkpoint(
         is_another_replicas = chosen not in (str(path), paths[leader])
         if is_another_replicas and not any(map(is_by_shard, pytree.tree_leaves(full, is_by_shard))):
             raise FileNotFoundError(path)  # Rank 0's file doesn't contain this rank's replica.
-        local = select_local_checkpoint(
-            world, resharder, full, scopes, weights_only=options.get("weights_only")
-        )
+        load_value = partial(deserialize_like_file, path=chosen, read=read, options=options)
+        local = select_local_checkpoint(world, resharder, full, scopes, load_value)
         return _name_parameters(local_state, resharder, local, state)
 
     return run_on_all_ranks(world, "load_checkpoint", load, CheckpointError)

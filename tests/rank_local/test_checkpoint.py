@@ -40,7 +40,7 @@ from collectives import (
     read_checkpoint,
 )
 from collectives._rank_local import checkpoint_file as checkpoints
-from collectives._rank_local import resharding
+from collectives._rank_local import file_io, resharding
 from collectives.errors import ArgumentError, CheckpointError, PeerLost
 from collectives.testing import simulate
 from tests.support import accelerator
@@ -899,23 +899,15 @@ def test_an_interrupted_save_leaves_the_previous_file_on_windows(
     monkeypatch.setattr(os, "rename", rename)
     monkeypatch.setattr(shutil, "copyfile", copy_half)
     path = tmp_path / "last.ckpt"
-    checkpoints.write_file({"step": 1}, form(path))
+    file_io.write_file({"step": 1}, form(path))
     with monkeypatch.context() as patch:
         patch.setattr(os, "replace", interrupt)
         with pytest.raises(KeyboardInterrupt):
-            checkpoints.write_file({"step": 2}, form(path))
+            file_io.write_file({"step": 2}, form(path))
     assert torch.load(path) == {"step": 1}
-    checkpoints.write_file({"step": 3}, form(path))
+    file_io.write_file({"step": 3}, form(path))
     assert torch.load(path) == {"step": 3}
     assert names(tmp_path) == ["last.ckpt"]
-
-
-def test_saving_replaces_a_link_and_not_the_checkpoint_behind_it(tmp_path: Path) -> None:
-    """``ModelCheckpoint(save_last="link")`` leaves such a link."""
-    checkpoints.write_file({"step": 1}, tmp_path / "best.ckpt")
-    (tmp_path / "last.ckpt").symlink_to("best.ckpt")
-    checkpoints.write_file({"step": 2}, tmp_path / "last.ckpt")
-    assert [torch.load(tmp_path / name)["step"] for name in names(tmp_path)] == [1, 2]
 
 
 @pytest.mark.parametrize("victim", [0, 1])

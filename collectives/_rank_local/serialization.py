@@ -1,0 +1,76 @@
+"""Serializes per-rank state, so that rank 0 can store it without unpickling it."""
+
+from __future__ import annotations
+
+import io
+import tempfile
+import uuid
+from functools import partial
+from pickle import UnpicklingError
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import torch
+from fsspec.core import url_to_fs
+from torch import Tensor
+
+from .._utils.torch_internals import pytree
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+
+def serialize(value: object) -> Tensor:
+    """Serialize with ``torch.save``, producing the same bytes regardless of this rank's device."""
+    file = io.BytesIO()
+    if any(isinstance(x, Tensor) and not x.is_cpu for x in pytree.tree_leaves(value)):
+        value = pytree.tree_map_only(Tensor, lambda x: x if x.is_meta else x.cpu(), value)
+    torch.save(value, file)
+    return torch.from_numpy(np.frombuffer(file.getbuffer(), dtype=np.uint8))
+
+
+def deserialize(serialized: Tensor, *, weights_only: bool) -> Any:
+    file = io.BytesIO(serialized.cpu().numpy().data)
+    return torch.load(file, map_location="cpu", weights_only=weights_only, mmap=False)
+
+
+def deserialize_like_file(
+    serialized: Tensor, path: str, read: Callable[..., Any], options: Mapping[str, Any]
+) -> Any:
+    """Deserialize a value from the file at ``path``, trusting it no more than the file itself.
+
+    We can't ask ``read`` whether it trusts files, because that depends on the Lightning version and
+    the ``CheckpointIO``. So if a value needs trust, we let ``read`` open it as a separate file.
+    """
+    try:
+        return deserialize(serialized, weights_only=options.get("weights_only") is not False)
+    except UnpicklingError:
+        with tempfile.TemporaryDirectory() as directory:
+            # A reader might trust local files only, so data from a URL has to stay behind a URL.
+            copy = f"memory://{uuid.uuid4()}.ckpt" if "://" in path else f"{directory}/state.ckpt"
+            filesystem, plain_path = url_to_fs(copy)
+            filesystem.pipe_file(plain_path, serialized.cpu().numpy().tobytes())
+            try:
+                return read(copy, **options)
+            finally:
+                filesystem.rm_file(plain_path)
+
+
+def needs_trust(value: object) -> bool:
+    """Return whether ``torch.load`` would reject ``value`` with ``weights_only=True``."""
+    try:
+        deserialize(serialize(value), weights_only=True)
+    except UnpicklingError:
+        return True
+    return False
+
+
+class Sealed:
+    """A peer's serialized value, which turns back into that value when a trusted file is loaded."""
+
+    def __init__(self, serialized: Tensor) -> None:
+        self._serialized = serialized
+
+    def __reduce__(self) -> tuple[object, ...]:
+        load = partial(torch.load, map_location="cpu", weights_only=False, mmap=False)
+        return load, (io.BytesIO(self._serialized.numpy().data),)

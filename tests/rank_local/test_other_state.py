@@ -1,0 +1,153 @@
+"""State other than weights returns to its rank, and is never trusted more than its file."""
+
+from __future__ import annotations
+
+from fractions import Fraction
+from pathlib import Path
+from pickle import UnpicklingError
+from typing import Any
+
+import fsspec
+import lightning.pytorch as pl
+import numpy as np
+import pytest
+import torch
+from lightning.pytorch.plugins.io import TorchCheckpointIO
+from torch import nn
+
+from collectives import Adapter, Exchange, Ring, rank_local, read_checkpoint
+from collectives.errors import CheckpointError
+from collectives.testing import simulate
+from tests.support.rank_local_jobs import EXPERTS, Module, loader, make_trainer
+
+pytestmark = pytest.mark.filterwarnings("ignore:::lightning")
+
+
+class Reader(TorchCheckpointIO):
+    """Only trusts the files whose path starts with ``trusted``."""
+
+    def __init__(self, trusted: str | tuple[str, ...]) -> None:
+        self.trusted = trusted
+
+    def load_checkpoint(self, path: Any, *_: object, **_options: object) -> Any:
+        with fsspec.open(str(path)) as file:
+            return torch.load(file, weights_only=not str(path).startswith(self.trusted))
+
+
+class Stateful(Module):
+    def __init__(self, own: object = None) -> None:
+        super().__init__(EXPERTS)
+        self.own = own
+
+    def on_save_checkpoint(self, checkpoint: dict[str, Any]) -> None:
+        checkpoint["own"] = self.own
+
+    def on_load_checkpoint(self, checkpoint: Any) -> None:
+        self.own = checkpoint["own"]
+
+
+def fit_and_save(module: pl.LightningModule, rank: int, path: Path) -> None:
+    trainer = make_trainer()
+    trainer.fit(module, loader(rank))
+    trainer.save_checkpoint(path)
+
+
+def resume(path: Path | str, rank: int, plugin: Any = None) -> object:
+    module = Stateful()
+    trainer = make_trainer(max_epochs=2)
+    trainer.strategy.checkpoint_io = plugin or TorchCheckpointIO()
+    trainer.fit(module, loader(rank), ckpt_path=path)
+    return module.own
+
+
+@pytest.mark.slow
+@pytest.mark.ranks(2, timeout=100)
+def test_numpy_rng_state_resumes_wherever_the_file_is_trusted(rank: int, tmp_path: Path) -> None:
+    path = tmp_path / "last.ckpt"
+    state = np.random.RandomState(rank).get_state()
+    fit_and_save(Stateful(state), rank, path)
+    np.testing.assert_equal(resume(path, rank, Reader("")), state)
+    fsspec.filesystem("memory").pipe_file("/last.ckpt", path.read_bytes())
+    np.testing.assert_equal(resume("memory://last.ckpt", rank, Reader("")), state)
+    try:
+        TorchCheckpointIO().load_checkpoint(path)
+    except UnpicklingError:  # Whether Lightning trusts files depends on its version.
+        with pytest.raises((UnpicklingError, CheckpointError), match="Weights only load failed"):
+            resume(path, rank)
+    else:
+        np.testing.assert_equal(resume(path, rank), state)
+
+
+@pytest.mark.slow
+@pytest.mark.ranks(2, timeout=100)
+def test_untrusted_file_cannot_hide_an_object_in_a_ranks_state(rank: int, tmp_path: Path) -> None:
+    path = tmp_path / "last.ckpt"
+    fit_and_save(Stateful(Fraction(1, 3) if rank else 0), rank, path)
+    assert torch.load(path, weights_only=True)["own"] == 0
+    fsspec.filesystem("memory").pipe_file("/last.ckpt", path.read_bytes())
+    for source, plugin in [(path, Reader(())), ("memory://last.ckpt", Reader("/"))]:
+        with pytest.raises((UnpicklingError, CheckpointError), match="Weights only load failed"):
+            resume(source, rank, plugin)
+
+
+class WithExtraState(nn.Linear):
+    def __init__(self, extra: object = None) -> None:
+        super().__init__(1, 1)
+        self.extra = extra
+
+    def get_extra_state(self) -> object:
+        return self.extra
+
+    def set_extra_state(self, state: object) -> None:
+        self.extra = state
+
+
+@pytest.mark.parametrize("has_same_name", [False, True])
+def test_extra_state_may_be_a_numpy_array(has_same_name: bool, tmp_path: Path) -> None:
+    def program(adapter: Adapter) -> Any:
+        exchange = Exchange(Ring, adapter)
+        layer = WithExtraState(np.arange(exchange.rank + 1))
+        model = nn.ModuleDict({"0" if has_same_name else str(exchange.rank): layer})
+        local_params = rank_local(model, exchange, "*", samples="own")
+        local_params.save(tmp_path / "a", {"model": model})
+        layer.extra = None
+        with pytest.raises((UnpicklingError, CheckpointError), match="Weights only load failed"):
+            local_params.load(tmp_path / "a", {"model": model})
+        local_params.load(tmp_path / "a", {"model": model}, weights_only=False)
+        return layer.extra
+
+    expected = [np.arange(rank + 1) for rank in range(3)]
+    np.testing.assert_equal(simulate(3, program), expected)
+    if has_same_name:
+        shards = read_checkpoint(tmp_path / "a", weights_only=False)
+        np.testing.assert_equal([x["model"]["0._extra_state"] for x in shards], expected)
+    else:
+        plain = nn.ModuleDict({str(rank): WithExtraState() for rank in range(3)})
+        plain.load_state_dict(torch.load(tmp_path / "a", weights_only=False)["model"])
+        np.testing.assert_equal([layer.extra for layer in plain.values()], expected)
+
+
+class MakesDirectory:
+    """Leaves a trace when it's unpickled."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return Path.mkdir, (self.path,)
+
+
+def test_saving_does_not_unpickle_a_peers_objects(tmp_path: Path) -> None:
+    def program(adapter: Adapter) -> None:
+        exchange = Exchange(Ring, adapter)
+        extra = MakesDirectory(tmp_path / "trace") if exchange.rank else None
+        model = nn.Sequential(WithExtraState(extra))
+        local_params = rank_local(model, exchange, "0", samples="own")
+        local_params.save(tmp_path / "a", {"model": model, "other": extra})
+
+    simulate(2, program)
+    with pytest.raises(UnpicklingError):
+        read_checkpoint(tmp_path / "a")
+    assert not (tmp_path / "trace").exists()
+    torch.load(tmp_path / "a", weights_only=False)
+    assert (tmp_path / "trace").exists()
