@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -9,6 +10,7 @@ from collectives._rank_local.file_io import write_file
 from collectives._rank_local.gradients import share_overflows
 from collectives._rank_local.state import find_rank_local_state
 from collectives._utils.reporting import see_docs
+from collectives._utils.torch_internals import state_dict_metadata, with_metadata
 from collectives.errors import ContextError
 
 from .trainer_state import is_plain_ddp
@@ -38,7 +40,30 @@ class RankLocalMixinBase(_Strategy):  # type: ignore[misc]
         plugin = self.checkpoint_io
         if type(plugin).__name__ == "TorchCheckpointIO" and storage_options is None:
             return partial(write_file, follow_link=follow_link)
-        return partial(plugin.save_checkpoint, storage_options=storage_options)
+
+        def write(checkpoint: dict[str, Any], path: object) -> None:
+            plugin.save_checkpoint(_pin_metadata(checkpoint), path, storage_options=storage_options)
+
+        return write
+
+
+def _pin_metadata(tree: Any) -> Any:
+    """Copy a checkpoint so that its metadata survives ``AsyncCheckpointIO``.
+
+    That plugin rebuilds each dict as ``type(x)(items)``, which would drop the format version and
+    the slice sizes. The copy is pickled as a plain ``OrderedDict``.
+    """
+    metadata = state_dict_metadata(tree)
+    if not metadata:
+        return tree
+
+    class StateDict(OrderedDict[str, Any]):
+        def __reduce__(self) -> Any:
+            return with_metadata(self, metadata).__reduce__()
+
+    pinned = StateDict({key: _pin_metadata(value) for key, value in tree.items()})
+    vars(pinned).update(vars(tree))
+    return pinned
 
 
 def sync_scaler(precision: object, exchange: Exchange | None) -> None:

@@ -24,7 +24,13 @@ from .._training.coordination import run_on_all_ranks
 from .._utils.torch_internals import pytree, state_dict_metadata, with_metadata
 from ..errors import CheckpointError
 from .file_io import read_file
-from .provenance import SLICE_SIZES_KEY, without_provenance
+from .provenance import (
+    FORMAT_VERSION,
+    SLICE_SIZES_KEY,
+    VERSION_KEY,
+    check_file_version,
+    without_provenance,
+)
 from .resharding import FULL_MODEL, MISSING, PARAMS, is_by_shard
 from .serialization import Sealed, deserialize, needs_trust, serialize
 
@@ -77,6 +83,7 @@ def read_checkpoint(path: Path, *, weights_only: bool = True) -> list[Checkpoint
         [0.0, 1.0]
     """
     full = read_file(path, weights_only=weights_only)
+    check_file_version(full, path)
     rests = dict(reversed(full.pop(_BY_RANK, [])))  # Use each shard's first replica.
     counts = [x["num_shards"] for x in pytree.tree_leaves(full, is_by_shard) if is_by_shard(x)]
     checkpoints = []
@@ -236,15 +243,18 @@ class _Contribution:
                 entries.setdefault((at, name), {})[other["shard"]] = stored
         for (at, name), by_shard in entries.items():
             _container(full, at)[at[-1]] = self._resharder.merge(name, by_shard)
+        version = {VERSION_KEY: FORMAT_VERSION}
         for key in {at[0] for at, _ in entries if len(at) == 2} | self._metadata.keys():
             merged = {}
             for other in by_rank:
                 merged.update(other["metadata"].get(key, {}))
             merged[""] = {**merged.get("", {}), SLICE_SIZES_KEY: self._resharder.slice_sizes()}
-            full[key] = with_metadata(full[key], merged)
+            # load_state_dict only shows a module its own metadata, so each one needs the version.
+            versioned = {module: {**fields, **version} for module, fields in merged.items()}
+            full[key] = with_metadata(full[key], versioned)
         if any(other["rest"] for other in by_rank):
             full[_BY_RANK] = [(other["shard"], other["rest"]) for other in by_rank]
-        return full
+        return with_metadata(full, {"": version})
 
 
 def _find_dicts(tree: object, at: Location) -> Iterator[Location]:

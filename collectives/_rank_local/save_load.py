@@ -22,6 +22,7 @@ from .._utils.torch_internals import pytree
 from ..errors import CheckpointError, ExchangeMismatch
 from .checkpoint_file import check_keys, gather_full_checkpoint, select_local_checkpoint
 from .file_io import choose_path
+from .provenance import check_file_version
 from .resharding import FULL_MODEL, Resharder, is_by_shard
 from .serialization import deserialize_like_file
 from .state import find_rank_local_state
@@ -113,6 +114,7 @@ def read_local_checkpoint(
 
     def load() -> Checkpoint:
         full = read(chosen, **options)
+        check_file_version(full, chosen)
         is_another_replicas = chosen not in (str(path), paths[leader])
         if is_another_replicas and not any(map(is_by_shard, pytree.tree_leaves(full, is_by_shard))):
             raise FileNotFoundError(path)  # Rank 0's file doesn't contain this rank's replica.

@@ -24,7 +24,14 @@ from .._group_exchanges import simulated_rank
 from .._utils.reporting import rank_error
 from ..errors import CheckpointError
 from .checkpoint_file import gather_full_checkpoint, select_local_checkpoint
-from .provenance import PROVENANCE_KEY, SLICE_SIZES_KEY, ShardId
+from .provenance import (
+    FORMAT_VERSION,
+    PROVENANCE_KEY,
+    SLICE_SIZES_KEY,
+    VERSION_KEY,
+    ShardId,
+    check_version,
+)
 from .resharding import (
     BY_SHARD_HINT,
     FULL_MODEL,
@@ -154,6 +161,8 @@ class WeightsState:
             metadata[PROVENANCE_KEY] = self.model_id
         elif self.shard_id is not None:
             metadata[PROVENANCE_KEY] = self.shard_id
+        if PROVENANCE_KEY in metadata:
+            metadata[VERSION_KEY] = FORMAT_VERSION
 
     def before_load(
         self,
@@ -163,6 +172,7 @@ class WeightsState:
         grad_hooks: GradHooks | None,
     ) -> StateDict:
         """Return the values the module should load, and record which shard they belong to."""
+        check_version(metadata, "load_state_dict")
         provenance = metadata.get(PROVENANCE_KEY)
         if provenance is not None:
             self.is_new = False
@@ -170,7 +180,8 @@ class WeightsState:
             self.shard_id = None
             return self._keep_all_shards(state_dict, prefix)
         shard_id = provenance if isinstance(provenance, tuple) else None
-        if SLICE_SIZES_KEY in metadata or any(map(is_by_shard, state_dict.values())):
+        is_merged = SLICE_SIZES_KEY in metadata or isinstance(provenance, str)
+        if is_merged or any(map(is_by_shard, state_dict.values())):
             state_dict, shard_id = self._extract_shard(
                 state_dict, prefix, metadata.get(SLICE_SIZES_KEY, {})
             )
