@@ -6,13 +6,21 @@ from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any
 
 from torch.nn.parallel import DistributedDataParallel
+from torch.optim import Optimizer
 
 from collectives import RankLocalParameters
 from collectives._rank_local.batch_checks import different_samples_error
-from collectives._rank_local.save_load import read_local_checkpoint, write_checkpoint
+from collectives._rank_local.save_load import (
+    read_local_checkpoint,
+    read_replicated_checkpoint,
+    write_checkpoint,
+    write_replicated_checkpoint,
+)
 from collectives._rank_local.state import find_rank_local_state
+from collectives._training.coordination import world_exchange
 from collectives._training.ddp import needs_ddp
 from collectives._utils.overrides import override, restore
+from collectives._utils.reporting import RankAndSize
 from collectives._utils.torch_internals import ignored_by_ddp
 
 from . import internals
@@ -23,7 +31,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from torch import nn
-    from torch.optim import Optimizer
 
     from collectives._rank_local.state import RankLocalState
 
@@ -126,21 +133,31 @@ class RankLocalMixin(RankLocalMixinBase):
     ) -> None:
         """Save every rank's shard to a single file."""
         local_state = self._find_local_state_in(state)
-        if local_state is None:
+        if local_state is None and not self._has_peers:
             super().save_checkpoint(path, state, storage_options, filter)
             return
         checkpoint = internals.convert_state(self, state, filter or {})
-        write_checkpoint(local_state, path, checkpoint, state, self._find_writer(storage_options))
+        write = self._find_writer(storage_options)
+        if local_state is None:
+            world = world_exchange(self.root_device)
+            write_replicated_checkpoint(world, path, checkpoint, _shared_keys(state), write)
+        else:
+            write_checkpoint(local_state, path, checkpoint, state, write)
 
     def load_checkpoint(self, path: Any, state: Any = None, *args: Any, **options: Any) -> Any:
         """Load this rank's shard from a checkpoint file."""
-        is_raw = state is not None and not isinstance(state, dict)  # Called by fabric.load_raw.
-        local_state = None if is_raw else self._find_local_state_in(state or {})
-        if local_state is None:
+        if state is not None and not isinstance(state, dict):  # Called by fabric.load_raw.
             return super().load_checkpoint(path, state, *args, **options)
+        objects = state or {}
+        local_state = self._find_local_state_in(objects)
 
-        def read_shard(_plugin: object, read_file: Method, path: str, **file_options: Any) -> Any:
-            return read_local_checkpoint(local_state, path, state or {}, read_file, file_options)
+        def read_shard(_plugin: object, read: Method, path: str, **file_options: Any) -> Any:
+            if local_state is not None:
+                return read_local_checkpoint(local_state, path, objects, read, file_options)
+            where = RankAndSize(self.global_rank, self.world_size)
+            return read_replicated_checkpoint(
+                where, path, _shared_keys(objects), read, file_options
+            )
 
         # Fabric's method both reads and applies the checkpoint. We only replace the reading.
         override(self.checkpoint_io, "load_checkpoint", read_shard)
@@ -185,7 +202,7 @@ class RankLocalStrategy(_FabricBase):
     :func:`~collectives.rank_local` and :func:`~collectives.independent_replicas`. Once you've
     passed a model to either function, ``fabric.clip_gradients``, ``fabric.save`` and
     ``fabric.load`` operate on all shards, so every rank must call them. The strategy also overrides
-    one ``GradScaler`` method.
+    one ``GradScaler`` method. With any model, checkpoints keep each rank's other state.
 
     Example::
 
@@ -193,6 +210,11 @@ class RankLocalStrategy(_FabricBase):
     """
 
     _standalone = StandaloneFabricStrategy
+
+
+def _shared_keys(state: dict[str, Any]) -> list[str]:
+    """Return the keys of the objects that DDP keeps the same on all ranks."""
+    return [key for key, x in state.items() if isinstance(x, DistributedDataParallel | Optimizer)]
 
 
 def _is_all_local(module: nn.Module) -> bool:

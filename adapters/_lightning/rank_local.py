@@ -6,6 +6,8 @@ from collections import OrderedDict
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from torch import distributed as dist
+
 from collectives._rank_local.file_io import write_file
 from collectives._rank_local.gradients import share_overflows
 from collectives._rank_local.state import find_rank_local_state
@@ -28,6 +30,10 @@ _Strategy: Any = object  # A placeholder for the strategy class that the mixin i
 
 class RankLocalMixinBase(_Strategy):  # type: ignore[misc]
     """The base class for the Trainer and Fabric versions of ``RankLocalMixin``."""
+
+    @property
+    def _has_peers(self) -> bool:
+        return dist.is_initialized() and self.world_size > 1
 
     def _find_writer(
         self, storage_options: object, *, follow_link: bool = True

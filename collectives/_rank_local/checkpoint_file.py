@@ -37,6 +37,7 @@ from .serialization import Sealed, deserialize, needs_trust, serialize
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
 
+    from .._utils.reporting import Ranked
     from ..exchange import Exchange
     from .file_io import Checkpoint, Path
     from .resharding import Location, Resharder, Scope
@@ -332,26 +333,36 @@ def select_local_checkpoint(
         return entries[at]
 
     local = _map(resharder, select, full, scopes)
-    by_rank = local.pop(_BY_RANK, None)
-    if by_rank is None:
-        return local
-    if len(by_rank) != exchange.size:
-        if exchange.rank == 0:
-            keys = sorted({key for _, rest in by_rank for key in rest})
-            warnings.warn(
-                f"load_checkpoint: {keys} differed across the {len(by_rank)} ranks that saved this"
-                f" checkpoint, but the world size is now {exchange.size}, so every rank will get"
-                " rank 0's values.",
-                stacklevel=1,
-            )
-        return local
-    _, rest = by_rank[exchange.rank]
-    local.update({key: load(x) for key, x in rest.items()})
+    rest = pop_rank_state(exchange, local, load)
+    local.update(rest)
     for at, value in entries.items():
         if at[0] in rest and value is not MISSING:
             with suppress(LookupError):  # Rank 0 may have an optimizer that this rank doesn't.
                 _container(local, at).setdefault(at[-1], value)
     return local
+
+
+def pop_rank_state(
+    where: Ranked, checkpoint: Checkpoint, load: Callable[[Tensor], Any]
+) -> Checkpoint:
+    """Remove every rank's other state from a checkpoint, and return this rank's."""
+    match checkpoint.get(_BY_RANK):
+        case [(int(), dict()), *_]:
+            by_rank = checkpoint.pop(_BY_RANK)
+        case _:  # A file that we didn't write may use this key for something else.
+            return {}
+    if len(by_rank) == where.size:
+        _, rest = by_rank[where.rank]
+        return {key: load(x) for key, x in rest.items()}
+    if where.rank == 0:
+        keys = sorted({key for _, rest in by_rank for key in rest})
+        warnings.warn(
+            f"load_checkpoint: {keys} differed across the {len(by_rank)} ranks that saved this"
+            f" checkpoint, but the world size is now {where.size}, so every rank will get"
+            " rank 0's values.",
+            stacklevel=1,
+        )
+    return {}
 
 
 # ---- helpers -------------------------------------------------------------------------------------

@@ -18,18 +18,26 @@ from .._operations.host_values import CallKey, gather_integers, gather_json
 from .._protocol.records import PathText
 from .._training.coordination import run_on_all_ranks, sync_despite_failure
 from .._utils.reporting import rank_error
-from .._utils.torch_internals import pytree
+from .._utils.torch_internals import pytree, state_dict_metadata, with_metadata
 from ..errors import CheckpointError, ExchangeMismatch
-from .checkpoint_file import check_keys, gather_full_checkpoint, select_local_checkpoint
+from .checkpoint_file import (
+    check_keys,
+    gather_full_checkpoint,
+    pop_rank_state,
+    select_local_checkpoint,
+)
 from .file_io import choose_path
 from .provenance import check_file_version
 from .resharding import FULL_MODEL, Resharder, is_by_shard
+from .selection import Selection
 from .serialization import deserialize_like_file
 from .state import find_rank_local_state
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Callable, Collection, Mapping, Sequence
 
+    from .._utils.reporting import Ranked
+    from ..exchange import Exchange
     from .checkpoint_file import Scopes
     from .file_io import Checkpoint, Path
     from .resharding import Scope
@@ -123,6 +131,44 @@ def read_local_checkpoint(
         return _name_parameters(local_state, resharder, local, state)
 
     return run_on_all_ranks(world, "load_checkpoint", load, CheckpointError)
+
+
+def write_replicated_checkpoint(
+    world: Exchange,
+    path: Path,
+    checkpoint: Checkpoint,
+    shared: Collection[str],
+    write: Callable[[Checkpoint, Path], object],
+) -> None:
+    """Save a model that doesn't use ``rank_local``, along with every rank's other state.
+
+    The keys in ``shared`` are saved from rank 0 without being compared, just as under DDP.
+    """
+    if world.rank == 0 and sys.exc_info()[0] is not None:
+        write(checkpoint, path)  # After an exception, the other ranks may never get here.
+    together = partial(run_on_all_ranks, world, "save_checkpoint", kind=CheckpointError)
+    sync_despite_failure(world, "save_checkpoint")
+    together(partial(check_keys, checkpoint, path))
+    nothing_local = Resharder(Selection(nn.Module(), (), None, independent=False), world)
+    others = {key: x for key, x in checkpoint.items() if key not in shared}
+    gathered = gather_full_checkpoint(world, nothing_local, others, {key: {} for key in others})
+    full = with_metadata(checkpoint | gathered, state_dict_metadata(gathered))
+    together(partial(write, full, path) if world.rank == 0 else dict)
+
+
+def read_replicated_checkpoint(
+    where: Ranked,
+    path: Path,
+    shared: Collection[str],
+    read: Callable[..., Checkpoint],
+    options: Mapping[str, Any],
+) -> Checkpoint:
+    """Undo :func:`write_replicated_checkpoint`, without communicating."""
+    full = read(path, **options)
+    check_file_version(full, path)
+    load_value = partial(deserialize_like_file, path=str(path), read=read, options=options)
+    own = pop_rank_state(where, full, load_value)
+    return full | {key: x for key, x in own.items() if key not in shared}
 
 
 def match_optimizers(

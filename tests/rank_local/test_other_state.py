@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from fractions import Fraction
 from pathlib import Path
 from pickle import UnpicklingError
@@ -12,13 +13,23 @@ import lightning.pytorch as pl
 import numpy as np
 import pytest
 import torch
+import torch.distributed as dist
 from lightning.pytorch.plugins.io import TorchCheckpointIO
-from torch import nn
+from torch import Tensor, nn
 
 from collectives import Adapter, Exchange, Ring, rank_local, read_checkpoint
-from collectives.errors import CheckpointError
+from collectives.errors import CheckpointError, PeerLost
 from collectives.testing import simulate
-from tests.support.rank_local_jobs import EXPERTS, Module, loader, make_trainer
+from tests.support.rank_local_jobs import (
+    EXPERTS,
+    Module,
+    adam,
+    assert_same,
+    linear,
+    loader,
+    make_fabric,
+    make_trainer,
+)
 
 pytestmark = pytest.mark.filterwarnings("ignore:::lightning")
 
@@ -151,3 +162,72 @@ def test_saving_does_not_unpickle_a_peers_objects(tmp_path: Path) -> None:
     assert not (tmp_path / "trace").exists()
     torch.load(tmp_path / "a", weights_only=False)
     assert (tmp_path / "trace").exists()
+
+
+# ---- models that don't use rank_local ------------------------------------------------------------
+
+
+class Bank(pl.LightningModule):
+    def __init__(self, bank: object = None) -> None:
+        super().__init__()
+        self.net = nn.Sequential(linear(0), nn.BatchNorm1d(3).double())
+        self.bank = bank
+
+    def training_step(self, x: Tensor) -> Any:
+        return self.net(x).square().mean()
+
+    def configure_optimizers(self) -> torch.optim.Optimizer:
+        return adam(self.parameters())
+
+    def on_save_checkpoint(self, checkpoint: dict[str, Any]) -> None:
+        checkpoint["bank"] = self.bank
+
+    def on_load_checkpoint(self, checkpoint: Any) -> None:
+        self.bank = checkpoint["bank"]
+
+
+@pytest.mark.slow
+@pytest.mark.ranks(2, 3, timeout=100)
+def test_trainer_restores_each_ranks_bank(rank: int, tmp_path: Path) -> None:
+    fit_and_save(Bank(torch.tensor(rank)), rank, tmp_path / "a")
+    resumed = Bank()
+    make_trainer(max_epochs=2).fit(resumed, loader(rank), ckpt_path=tmp_path / "a")
+    assert resumed.bank == rank
+    uninterrupted = Bank()
+    make_trainer(max_epochs=2).fit(uninterrupted, loader(rank))
+    assert_same(list(resumed.parameters()), list(uninterrupted.parameters()))
+    assert list(torch.load(tmp_path / "a")["by_rank"][1][1]) == ["bank"]
+    assert Bank.load_from_checkpoint(tmp_path / "a").bank == 0
+
+    fit_and_save(Bank(7), rank, tmp_path / "same")
+    assert "by_rank" not in torch.load(tmp_path / "same")
+
+
+@pytest.mark.slow
+@pytest.mark.ranks(2, timeout=100)
+def test_fabric_restores_each_ranks_bank(rank: int, tmp_path: Path) -> None:
+    fabric = make_fabric()
+    fabric.launch()
+    model = fabric.setup(linear(0))
+    fabric.save(tmp_path / "a", {"model": model, "bank": rank})
+    assert fabric.load(tmp_path / "a", {"model": model}) == {"bank": rank}
+    assert fabric.load(tmp_path / "a")["bank"] == rank
+    assert_same(torch.load(tmp_path / "a")["model"], linear(0).state_dict())
+    torch.save({"by_rank": [5, 6]}, tmp_path / f"plain{rank}")
+    assert fabric.load(tmp_path / f"plain{rank}") == {"by_rank": [5, 6]}
+
+
+@pytest.mark.slow
+@pytest.mark.ranks(2, timeout=100)
+def test_rank_0_still_saves_after_losing_a_rank(rank: int, tmp_path: Path) -> None:
+    trainer = make_trainer()
+    trainer.fit(Bank(rank), loader(rank))
+    trainer.save_checkpoint(tmp_path / "first")
+    if rank == 1:
+        os._exit(0)
+    try:
+        dist.barrier()
+    except RuntimeError:
+        with pytest.raises(PeerLost):
+            trainer.save_checkpoint(tmp_path / "last")
+    assert torch.load(tmp_path / "last")["bank"] == 0
