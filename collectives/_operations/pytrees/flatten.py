@@ -53,6 +53,8 @@ _IGNORED_ATTRIBUTES = ("__orig_class__", "skip_tensor_conversion")
 # State dict metadata that only applies to the rank that wrote it: which shard of the model that
 # rank has, and whether it loaded the state dict with assign=True.
 _RANK_LOCAL_METADATA_KEYS = ("rank_local", "assign_to_params_buffers")
+# Starts the key that records which shard of a rank_local model a state dict contains.
+SHARD_KEY_PREFIX = "_rank_local_shard_"
 _Builder = Callable[[list[Any]], Any]
 _Path = tuple[str | int, ...]
 
@@ -453,9 +455,20 @@ def _open_state_dict(node: Mapping[str, Any]) -> Container:
 
     Without the metadata, modules would load the state dict as if it were in their oldest format.
     """
-    names = list(node)
+    items = without_shard_entries(node)
+    names = list(items)
     build = partial(_build_state_dict, names, shared_metadata(node))
-    return Container(list(node.values()), _format_keys(names), static="", build=build)
+    return Container(list(items.values()), _format_keys(names), static="", build=build)
+
+
+def is_shard_key(key: object) -> bool:
+    """Return whether a state dict's key only records which shard the state dict contains."""
+    return isinstance(key, str) and SHARD_KEY_PREFIX in key
+
+
+def without_shard_entries(state_dict: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a state dict's items, except for those that record which shard it contains."""
+    return {key: x for key, x in state_dict.items() if not is_shard_key(key)}
 
 
 @disable_compile
