@@ -27,6 +27,7 @@ from collectives import (
     independent_replicas,
     rank_local,
 )
+from collectives._operations.pytrees.flatten import is_shard_key, without_shard_entries
 from tests.support.docs import ROOT
 from tests.support.lightning_runners import make_runtime
 from tests.support.releases import LOADS_BEFORE_CONFIGURE_MODEL, if_accepted
@@ -62,6 +63,9 @@ def adam(parameters: Any, **options: Any) -> torch.optim.Adam:
 
 
 def assert_same(actual: Any, expected: Any) -> None:
+    """Compare values. Only a shard's state dict has a shard entry, so a reference may lack it."""
+    if isinstance(expected, dict) and not any(map(is_shard_key, expected)):
+        actual = without_shard_entries(actual)
     torch.testing.assert_close(actual, expected, atol=1e-12, rtol=0, check_device=False)
 
 
