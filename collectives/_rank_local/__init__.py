@@ -8,7 +8,7 @@
 ``batch_checks``      checks that the ranks' first batches match ``samples=``
 ``drift``             checks that all other tensors are the same on all ranks
 ``state_dict_hooks``  tracks which shard a module contains through its state dicts
-``provenance``        defines the metadata that records which shard a state dict contains
+``provenance``        records which shard a state dict contains, and its format version
 ``save_load``         coordinates saving and loading a checkpoint across ranks
 ``checkpoint_file``   defines the file format, and gathers the shards on rank 0
 ``serialization``     serializes per-rank state, and decides how far to trust it

@@ -19,6 +19,7 @@ from torch import Tensor
 
 from .._engine.autograd.communicate import communicate
 from .._operations.host_values import CallKey, gather_json
+from .._operations.pytrees.flatten import is_shard_key
 from .._protocol.plan import Plan, Transfer, spec_of
 from .._training.coordination import run_on_all_ranks
 from .._utils.torch_internals import pytree, state_dict_metadata, with_metadata
@@ -111,7 +112,8 @@ def _extract_shard(tree: Any, shard: int, local: Any = MISSING) -> Any:
     version.update(local)
     for key, value in tree.items():
         version[key] = _extract_shard(value, shard, local.get(key, MISSING))
-        if version[key] is MISSING:
+        # A second rank_local model is stored with rank 0's shard entry.
+        if version[key] is MISSING or is_shard_key(key):
             del version[key]
     return version
 

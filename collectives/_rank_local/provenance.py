@@ -1,14 +1,24 @@
 """Records which shard a state dict contains, so that the wrong rank can't load it by mistake.
 
-This record is stored in the state dict's metadata, which ``torch.save`` preserves and ``dict()``
-drops. Exchanges also drop the record (see ``flatten.py``), because a user who sends weights to
-another rank intends to load them there.
+The record is stored in the state dict's metadata, which little besides ``torch.save`` preserves.
+That's enough if the shards have distinct names, since the wrong shard won't have the right keys.
+Otherwise, the state dict also gets a *shard entry*, such as ``_rank_local_shard_1_of_4``. Only its
+key matters, so the entry is unaffected by code that casts or averages a state dict's values.
+
+Exchanges drop both records (see ``flatten.py``), because a user who sends weights to another rank
+intends to load them there.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+import re
+from typing import TYPE_CHECKING, Any, NoReturn
 
+import torch
+from torch import Tensor
+
+from .._operations.pytrees.flatten import SHARD_KEY_PREFIX
+from .._utils.reporting import see_docs
 from .._utils.torch_internals import state_dict_metadata
 from ..errors import CheckpointError
 
@@ -19,7 +29,58 @@ PROVENANCE_KEY = "rank_local"
 SLICE_SIZES_KEY = "slices"  # A full model's state dict records the slice sizes instead.
 VERSION_KEY = "rank_local_format"
 FORMAT_VERSION = 1  # Raise this if an older release would misread the files that we write.
+# Marks a shard entry that has only been through torch.save, which also preserves the metadata. If
+# the metadata is gone anyway, the user turned off the check with dict(state_dict).
+_IS_ORIGINAL = "is_original"
 ShardId = tuple[int, int]  # For example, (1, 4) means the second of four experts.
+
+
+class ShardEntry(Tensor):
+    """A shard entry's value, which stops ``torch.distributed.checkpoint`` from using the shard."""
+
+    def __create_write_items__(self, *_: object) -> NoReturn:
+        raise CheckpointError(
+            "torch.distributed.checkpoint would only keep one shard of this rank_local model,"
+            " because the shards' tensors have the same names. Save and load it with the Trainer,"
+            " Fabric or model.rank_local_parameters instead. If each rank uses its own key or"
+            f" directory, remove the state dict's {SHARD_KEY_PREFIX}* entry."
+            f" {see_docs('howto/per_rank_weights.md#a-shards-state-dict')}"
+        )
+
+    __create_chunk_list__ = __create_write_items__  # Called when loading.
+
+    def __reduce_ex__(self, protocol: Any) -> Any:
+        plain = self.as_subclass(Tensor)  # Keep this class out of files.
+        vars(plain).update(vars(self))
+        return plain.__reduce_ex__(protocol)
+
+    def __deepcopy__(self, memo: object) -> Tensor:
+        copy = self.clone()  # The default doesn't support subclasses.
+        vars(copy).update(vars(self))
+        return copy
+
+
+def new_shard_entry(device: torch.device | str) -> Tensor:
+    """Return the value for a new state dict's shard entry."""
+    entry = torch.zeros((), device=device).as_subclass(ShardEntry)
+    setattr(entry, _IS_ORIGINAL, True)
+    return entry
+
+
+def shard_key(shard_id: ShardId) -> str:
+    """Return the key of a shard's entry."""
+    return f"{SHARD_KEY_PREFIX}{shard_id[0]}_of_{shard_id[1]}"
+
+
+def pop_shard_ids(state_dict: dict[str, Any], prefix: str) -> list[ShardId]:
+    """Remove a module's shard entries from a state dict, and return the shards to check."""
+    pattern = re.compile(rf"{re.escape(prefix)}{SHARD_KEY_PREFIX}(\d+)_of_(\d+)")
+    shard_ids = []
+    for found in filter(None, map(pattern.fullmatch, list(state_dict))):
+        entry = state_dict.pop(found[0])
+        if not hasattr(entry, _IS_ORIGINAL):
+            shard_ids.append((int(found[1]), int(found[2])))
+    return shard_ids
 
 
 def without_provenance(metadata: Mapping[str, Mapping[str, Any]]) -> dict[str, dict[str, Any]]:

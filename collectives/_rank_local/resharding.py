@@ -32,6 +32,7 @@ import torch
 from torch import Tensor
 
 from .._operations.host_values import CallKey, gather_json
+from .._operations.pytrees.flatten import is_shard_key, without_shard_entries
 from .._utils.reporting import rank_error, see_docs
 from .._utils.torch_internals import state_dict_metadata, with_metadata
 from ..errors import CheckpointError
@@ -81,7 +82,7 @@ class Resharder:
         self._exchange = exchange
         self._dims: dict[str, int] = {}
 
-        self._entries = selection.entries()
+        self._entries = without_shard_entries(selection.entries())
         local = {id(x) for x in selection.tensors().values()}
         dims = selection.find_dims()
         report: list[tuple[str, int | None, list[int]]] = []
@@ -122,6 +123,11 @@ class Resharder:
             raise rank_error(self._exchange, self._selection.operation, problem, hint)
         return shape[dim]
 
+    @property
+    def has_common_names(self) -> bool:
+        """Whether multiple shards have a rank-local tensor with the same name."""
+        return any(len(shards) > 1 for shards in self.shard_sizes.values())
+
     def slice_sizes(self) -> dict[str, list[int]]:
         """Return the size of each shard's slice, for tensors that have a slice in every shard."""
         sizes = {name: list(self.shard_sizes[name].values()) for name in self._dims}
@@ -149,7 +155,9 @@ class Resharder:
         if state_dict_metadata(tree):
             mapped = with_metadata(tree, without_provenance(state_dict_metadata(tree)))
         for key, value in tree.items():
-            if key in names:
+            if is_shard_key(key):
+                mapped[key] = MISSING
+            elif key in names:
                 mapped[key] = function((*at, key), names[key], value)
             else:
                 mapped[key] = self.map_entries(function, value, (*at, key), scope)

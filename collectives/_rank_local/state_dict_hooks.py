@@ -21,6 +21,7 @@ from torch import Size, Tensor
 from torch import distributed as dist
 
 from .._group_exchanges import simulated_rank
+from .._operations.pytrees.flatten import SHARD_KEY_PREFIX, is_shard_key
 from .._utils.reporting import rank_error
 from ..errors import CheckpointError
 from .checkpoint_file import gather_full_checkpoint, select_local_checkpoint
@@ -31,6 +32,9 @@ from .provenance import (
     VERSION_KEY,
     ShardId,
     check_version,
+    new_shard_entry,
+    pop_shard_ids,
+    shard_key,
 )
 from .resharding import (
     BY_SHARD_HINT,
@@ -64,6 +68,7 @@ class WeightsState:
         model_id: Identifies the module. Copies have the same ID, even in other processes.
         all_shards: Every shard's entries, after a ``ddp_spawn`` run.
         is_returning: Whether this rank is about to return ``all_shards`` to the main process.
+        has_common_names: Whether multiple shards have a rank-local tensor with the same name.
     """
 
     selection: Selection
@@ -74,6 +79,7 @@ class WeightsState:
     model_id: str = field(default_factory=lambda: uuid.uuid4().hex)
     all_shards: StateDict = field(default_factory=dict)
     is_returning: bool = False
+    has_common_names: bool = False
 
     @property
     def is_shard(self) -> bool:
@@ -113,7 +119,7 @@ class WeightsState:
             "Save a checkpoint on all ranks with the Trainer, fabric.save or"
             " rank_local_parameters.save, then load that file into a new model. To replace this"
             " rank's shard with a copy of the other shard's weights, pass dict(state_dict) to"
-            " load_state_dict.",
+            f" load_state_dict, after removing any {SHARD_KEY_PREFIX}* entry.",
             kind=CheckpointError,
         )
 
@@ -124,6 +130,7 @@ class WeightsState:
 
         If there are no stored shards, check that the module already contains this rank's shard.
         """
+        self.has_common_names = resharder.has_common_names
         if self.all_shards and resharder.placement.num_shards > 1:
             full = {"": self.all_shards}
             local = select_local_checkpoint(self.exchange, resharder, full, {"": FULL_MODEL})
@@ -151,7 +158,7 @@ class WeightsState:
     def after_state_dict(
         self, state_dict: StateDict, prefix: str, metadata: dict[str, Any]
     ) -> None:
-        """Record in a new state dict's metadata which shard it contains.
+        """Record in a new state dict which shard it contains.
 
         After a ``ddp_spawn`` run, add every shard's entries (``all_shards``) to the state dict
         instead.
@@ -161,8 +168,16 @@ class WeightsState:
             metadata[PROVENANCE_KEY] = self.model_id
         elif self.shard_id is not None:
             metadata[PROVENANCE_KEY] = self.shard_id
+            if self.has_common_names and not self.selection.independent:
+                self._add_shard_entry(state_dict, prefix, shard_key(self.shard_id))
         if PROVENANCE_KEY in metadata:
             metadata[VERSION_KEY] = FORMAT_VERSION
+
+    def _add_shard_entry(self, state_dict: StateDict, prefix: str, key: str) -> None:
+        module = self.selection.module
+        device = next((x.device for x in module.parameters()), "cpu")
+        state_dict[prefix + key] = new_shard_entry(device)
+        vars(module)[key] = None  # PyTorch's get_state_dict looks up each key as an attribute.
 
     def before_load(
         self,
@@ -174,6 +189,9 @@ class WeightsState:
         """Return the values the module should load, and record which shard they belong to."""
         check_version(metadata, "load_state_dict")
         provenance = metadata.get(PROVENANCE_KEY)
+        if shard_ids := pop_shard_ids(state_dict, prefix):
+            provenance = _only_shard(shard_ids)
+            self.has_common_names = True
         if provenance is not None:
             self.is_new = False
         if provenance == self.model_id:
@@ -203,7 +221,7 @@ class WeightsState:
     ) -> None:
         """Check that a state dict has the right shard, or defer that until we know our rank."""
         local_names = filter(self.selection.includes, self.selection.module.state_dict())
-        is_loaded = [prefix + name in state_dict for name in local_names]
+        is_loaded = [prefix + name in state_dict for name in local_names if not is_shard_key(name)]
         if not any(is_loaded):
             return
         self.all_shards = {}
@@ -236,6 +254,7 @@ class WeightsState:
             sizes = slices.get(name, [])
             if name not in entries and num_shards > 1 and selection.includes(name):
                 continue  # Only other shards have this name.
+            self.has_common_names |= is_by_shard(value) or bool(sizes)
             if is_by_shard(value):
                 divided[key] = self._select_shard(key, value, shard, num_shards)
             elif len(sizes) == num_shards and id(x) in dims:
@@ -288,6 +307,16 @@ def is_single_process() -> bool:
     if dist.is_initialized():
         return dist.get_world_size() == 1
     return simulated_rank.adapter is None
+
+
+def _only_shard(shard_ids: list[ShardId]) -> ShardId:
+    if len(shard_ids) > 1:
+        raise CheckpointError(
+            f"load_state_dict: the state dict mixes shards {sorted(x for x, _ in shard_ids)}, whose"
+            " tensors have the same names and overwrote each other. Save the model with the"
+            " Trainer, fabric.save or rank_local_parameters.save instead."
+        )
+    return shard_ids[0]
 
 
 def _fits(value: object, current: object) -> bool:

@@ -9,12 +9,10 @@ import torch
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Ring, rank_local
-from collectives.errors import CheckpointError, ContextError
+from collectives.errors import ContextError
 from collectives.parallel import HFTrainerAdapter
-from collectives.testing import simulate
 
 accelerate = pytest.importorskip("accelerate")
-safetensors = pytest.importorskip("safetensors.torch")
 
 
 def rank_local_model(adapter: Adapter) -> torch.nn.Linear:
@@ -41,17 +39,3 @@ def test_rank_local_is_rejected_under_a_multi_process_accelerator(rank: int) -> 
         rank_local_model(RawDDPAdapter())
     with pytest.raises(ContextError, match="rank_local: HFTrainerAdapter doesn't support"):
         rank_local_model(HFTrainerAdapter(accelerator))
-
-
-def test_the_documented_limit_of_safetensors() -> None:
-    first, _ = simulate(2, lambda adapter: rank_local_model(adapter).state_dict())
-
-    def program(adapter: Adapter) -> float:
-        model = rank_local_model(adapter)
-        if adapter.rank == 1:
-            with pytest.raises(CheckpointError, match="the weights belong to shard 0 of 2"):
-                model.load_state_dict(first)
-        model.load_state_dict(safetensors.load(safetensors.save(first)))
-        return model.weight.item()
-
-    assert simulate(2, program) == [0, 0]
