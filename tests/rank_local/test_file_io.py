@@ -135,7 +135,8 @@ def test_reserved_key_is_rejected(tmp_path: Path) -> None:
 @needs_linux("file modes and symlinks")
 def test_mode_and_link_are_kept_like_in_torch_save(tmp_path: Path) -> None:
     (tmp_path / "disk").mkdir()
-    for name, write in {"plain": lambda path, x: torch.save(x, path), "ours": save}.items():
+    writers: dict[str, Any] = {"plain": lambda path, x: torch.save(x, path), "ours": save}
+    for name, write in writers.items():
         link = tmp_path / name
         link.symlink_to(f"disk/{name}")
         write(link, 0)

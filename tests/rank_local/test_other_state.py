@@ -96,7 +96,7 @@ def test_untrusted_file_cannot_hide_an_object_in_a_ranks_state(rank: int, tmp_pa
     fit_and_save(Stateful(Fraction(1, 3) if rank else 0), rank, path)
     assert torch.load(path, weights_only=True)["own"] == 0
     fsspec.filesystem("memory").pipe_file("/last.ckpt", path.read_bytes())
-    for source, plugin in [(path, Reader(())), ("memory://last.ckpt", Reader("/"))]:
+    for source, plugin in [(str(path), Reader(())), ("memory://last.ckpt", Reader("/"))]:
         with pytest.raises((UnpicklingError, CheckpointError), match="Weights only load failed"):
             resume(source, rank, plugin)
 
