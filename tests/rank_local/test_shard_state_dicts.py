@@ -25,6 +25,10 @@ from collectives.testing import simulate
 from tests.support.checkpoint_models import marked_layer
 from tests.support.rank_local_jobs import assert_same, linear
 
+pytestmark = pytest.mark.filterwarnings(
+    "ignore:::torch.distributed.checkpoint", "ignore:TypedStorage"
+)
+
 dcp: Any = torch.distributed.checkpoint
 SLICED: Any = {"dims": {"bias": 0}}
 dcp_is_rejected = partial(pytest.raises, CheckpointException, match="would only keep one shard")
@@ -196,7 +200,6 @@ def test_merged_file_has_no_entry_and_a_second_model_keeps_its_shard(tmp_path: P
 @pytest.mark.slow
 @pytest.mark.ranks(2, timeout=100)
 @pytest.mark.parametrize("options", [{}, SLICED], ids=["by_shard", "slices"])
-@pytest.mark.filterwarnings("ignore:::torch.distributed.checkpoint")
 def test_distributed_checkpoint_is_rejected(options: Any, rank: int, tmp_path: Path) -> None:
     model, local_params = marked_layer(RawDDPAdapter(), **options)
     ddp = nn.parallel.DistributedDataParallel(model)
@@ -204,8 +207,9 @@ def test_distributed_checkpoint_is_rejected(options: Any, rank: int, tmp_path: P
     for state in (model.state_dict(), {"model": model}, get_model_state_dict(ddp), halves):
         with dcp_is_rejected():
             dcp.save(state, checkpoint_id=tmp_path / "a")
-    with dcp_is_rejected():
-        dcp.async_save(model.state_dict(), checkpoint_id=tmp_path / "a").result()
+    if hasattr(dcp.staging, "DefaultStager"):  # The next test covers the older way of staging.
+        with dcp_is_rejected():
+            dcp.async_save(model.state_dict(), checkpoint_id=tmp_path / "a").result()
 
     # Follow each of the two hints.
     local_params.save(tmp_path / "merged", {"model": model})
@@ -220,10 +224,11 @@ def test_distributed_checkpoint_is_rejected(options: Any, rank: int, tmp_path: P
 
 @pytest.mark.slow
 @pytest.mark.ranks(2, timeout=100)
-@pytest.mark.filterwarnings("ignore:::torch.distributed.checkpoint")
 def test_distributed_checkpoint_that_lost_a_shard_is_not_loaded(rank: int, tmp_path: Path) -> None:
     model, _ = marked_layer(RawDDPAdapter())
-    dcp.save(through_torch_save(model.state_dict()), checkpoint_id=tmp_path / "copy")
+    # This writer copies the state dict into plain tensors first, so saving can't be stopped.
+    writer = dcp.FileSystemWriter(tmp_path / "copy")
+    dcp.async_save(model.state_dict(), storage_writer=writer).result()
     dcp.save(without_entry(model.state_dict()), checkpoint_id=tmp_path / "bare")
     with dcp_is_rejected():
         dcp.load(model.state_dict(), checkpoint_id=tmp_path / "copy")
