@@ -18,16 +18,28 @@ from .._operations.host_values import CallKey, gather_integers, gather_json
 from .._protocol.records import PathText
 from .._training.coordination import run_on_all_ranks, sync_despite_failure
 from .._utils.reporting import rank_error
-from .._utils.torch_internals import pytree
+from .._utils.torch_internals import pytree, state_dict_metadata, with_metadata
 from ..errors import CheckpointError, ExchangeMismatch
-from .checkpoint_file import choose_path, gather_full_checkpoint, select_local_checkpoint
+from .checkpoint_file import (
+    check_keys,
+    gather_full_checkpoint,
+    pop_rank_state,
+    select_local_checkpoint,
+)
+from .file_io import choose_path
+from .provenance import check_file_version
 from .resharding import FULL_MODEL, Resharder, is_by_shard
+from .selection import Selection
+from .serialization import deserialize_like_file
 from .state import find_rank_local_state
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Callable, Collection, Mapping, Sequence
 
-    from .checkpoint_file import Checkpoint, Path, Scopes
+    from .._utils.reporting import Ranked
+    from ..exchange import Exchange
+    from .checkpoint_file import Scopes
+    from .file_io import Checkpoint, Path
     from .resharding import Scope
     from .state import RankLocalState
 
@@ -54,6 +66,9 @@ def write_checkpoint(
     """
     world = local_state.control_exchange
     sync_despite_failure(world, "save_checkpoint")
+    run_on_all_ranks(
+        world, "save_checkpoint", partial(check_keys, checkpoint, path), CheckpointError
+    )
     resharder = Resharder(local_state.selection, world)
     local_state.weights.check_shard_id(local_state.weights.shard_id, resharder.placement)
     named = _name_parameters(local_state, resharder, checkpoint, state)
@@ -93,8 +108,7 @@ def read_local_checkpoint(
         path: The file to read.
         state: See :func:`write_checkpoint`.
         read: The function that reads the file.
-        options: Keyword arguments for ``read``. ``weights_only`` also applies when deserializing
-            this rank's per-rank state.
+        options: Keyword arguments for ``read``.
     """
     world = local_state.control_exchange
     scopes = _find_scopes(local_state, state)
@@ -108,15 +122,53 @@ def read_local_checkpoint(
 
     def load() -> Checkpoint:
         full = read(chosen, **options)
+        check_file_version(full, chosen)
         is_another_replicas = chosen not in (str(path), paths[leader])
         if is_another_replicas and not any(map(is_by_shard, pytree.tree_leaves(full, is_by_shard))):
             raise FileNotFoundError(path)  # Rank 0's file doesn't contain this rank's replica.
-        local = select_local_checkpoint(
-            world, resharder, full, scopes, weights_only=options.get("weights_only")
-        )
+        load_value = partial(deserialize_like_file, path=chosen, read=read, options=options)
+        local = select_local_checkpoint(world, resharder, full, scopes, load_value)
         return _name_parameters(local_state, resharder, local, state)
 
     return run_on_all_ranks(world, "load_checkpoint", load, CheckpointError)
+
+
+def write_replicated_checkpoint(
+    world: Exchange,
+    path: Path,
+    checkpoint: Checkpoint,
+    shared: Collection[str],
+    write: Callable[[Checkpoint, Path], object],
+) -> None:
+    """Save a model that doesn't use ``rank_local``, along with every rank's other state.
+
+    The keys in ``shared`` are saved from rank 0 without being compared, just as under DDP.
+    """
+    if world.rank == 0 and sys.exc_info()[0] is not None:
+        write(checkpoint, path)  # After an exception, the other ranks may never get here.
+    together = partial(run_on_all_ranks, world, "save_checkpoint", kind=CheckpointError)
+    sync_despite_failure(world, "save_checkpoint")
+    together(partial(check_keys, checkpoint, path))
+    nothing_local = Resharder(Selection(nn.Module(), (), None, independent=False), world)
+    others = {key: x for key, x in checkpoint.items() if key not in shared}
+    gathered = gather_full_checkpoint(world, nothing_local, others, {key: {} for key in others})
+    full = with_metadata(checkpoint | gathered, state_dict_metadata(gathered))
+    together(partial(write, full, path) if world.rank == 0 else dict)
+
+
+def read_replicated_checkpoint(
+    where: Ranked,
+    path: Path,
+    shared: Collection[str],
+    read: Callable[..., Checkpoint],
+    options: Mapping[str, Any],
+) -> Checkpoint:
+    """Undo :func:`write_replicated_checkpoint`, without communicating."""
+    full = read(path, **options)
+    check_file_version(full, path)
+    load_value = partial(deserialize_like_file, path=str(path), read=read, options=options)
+    own = pop_rank_state(where, full, load_value)
+    return full | {key: x for key, x in own.items() if key not in shared}
 
 
 def match_optimizers(
