@@ -14,7 +14,6 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Any, NoReturn
 
-import torch
 from torch import Tensor
 
 from .._operations.pytrees.flatten import SHARD_KEY_PREFIX
@@ -29,9 +28,6 @@ PROVENANCE_KEY = "rank_local"
 SLICE_SIZES_KEY = "slices"  # A full model's state dict records the slice sizes instead.
 VERSION_KEY = "rank_local_format"
 FORMAT_VERSION = 1  # Raise this if an older release would misread the files that we write.
-# Marks a shard entry that has only been through torch.save, which also preserves the metadata. If
-# the metadata is gone anyway, the user turned off the check with dict(state_dict).
-_IS_ORIGINAL = "is_original"
 ShardId = tuple[int, int]  # For example, (1, 4) means the second of four experts.
 
 
@@ -50,21 +46,10 @@ class ShardEntry(Tensor):
     __create_chunk_list__ = __create_write_items__  # Called when loading.
 
     def __reduce_ex__(self, protocol: Any) -> Any:
-        plain = self.as_subclass(Tensor)  # Keep this class out of files.
-        vars(plain).update(vars(self))
-        return plain.__reduce_ex__(protocol)
+        return self.as_subclass(Tensor).__reduce_ex__(protocol)  # Keep this class out of files.
 
     def __deepcopy__(self, memo: object) -> Tensor:
-        copy = self.clone()  # The default doesn't support subclasses.
-        vars(copy).update(vars(self))
-        return copy
-
-
-def new_shard_entry(device: torch.device | str) -> Tensor:
-    """Return the value for a new state dict's shard entry."""
-    entry = torch.zeros((), device=device).as_subclass(ShardEntry)
-    setattr(entry, _IS_ORIGINAL, True)
-    return entry
+        return self.clone()  # The default doesn't support subclasses.
 
 
 def shard_key(shard_id: ShardId) -> str:
@@ -77,9 +62,8 @@ def pop_shard_ids(state_dict: dict[str, Any], prefix: str) -> list[ShardId]:
     pattern = re.compile(rf"{re.escape(prefix)}{SHARD_KEY_PREFIX}(\d+)_of_(\d+)")
     shard_ids = []
     for found in filter(None, map(pattern.fullmatch, list(state_dict))):
-        entry = state_dict.pop(found[0])
-        if not hasattr(entry, _IS_ORIGINAL):
-            shard_ids.append((int(found[1]), int(found[2])))
+        del state_dict[found[0]]
+        shard_ids.append((int(found[1]), int(found[2])))
     return shard_ids
 
 

@@ -79,12 +79,16 @@ def test_only_its_own_rank_loads_a_shard(store: Callable[[Any], Any], options: A
 
 
 @pytest.mark.parametrize("store", [copy.copy, copy.deepcopy, through_torch_save])
-def test_plain_dict_copies_another_shards_weights(store: Callable[[Any], Any]) -> None:
+def test_dict_only_copies_another_shards_weights_without_the_entry(store: Callable[[Any], Any]) -> None:
     first, _ = simulate(2, lambda adapter: marked_layer(adapter)[0].state_dict())
 
     def program(adapter: Adapter) -> float:
         model, _ = marked_layer(adapter, 7.0)
-        model.load_state_dict(dict(store(first)))
+        if adapter.rank == 1:
+            with pytest.raises(CheckpointError, match="after removing any _rank_local_shard_"):
+                model.load_state_dict({key: x.cpu() for key, x in store(first).items()})
+        kept = {key: x for key, x in store(first).items() if "_rank_local_shard_" not in key}
+        model.load_state_dict(kept)
         return model.bias.item()
 
     assert simulate(2, program) == [1, 1]
