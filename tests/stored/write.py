@@ -1,0 +1,83 @@
+"""Writes a set of stored files: ``python -m tests.stored.write DIRECTORY``.
+
+Never rewrite or edit a set that's been committed, because it stands for files that users have.
+
+``format1`` was written by commit 97cab684, with this directory copied into its checkout. The
+exception is ``early_read_with_check.pt``, which is commit 22354adb's ``early_read.pt``. Use the
+oldest supported Python, PyTorch and Lightning, so that every supported version can read the files.
+"""
+
+from __future__ import annotations
+
+import sys
+import tempfile
+from pathlib import Path
+
+import lightning.pytorch as pl
+import torch
+import torch.distributed as dist
+from torch.multiprocessing.spawn import start_processes
+
+from adapters.raw_ddp import RawDDPAdapter
+from collectives import Exchange, Ring
+from tests.stored.models import (
+    CHECKPOINT_KINDS,
+    PICKLE_KINDS,
+    RUNTIMES,
+    TOPOLOGIES,
+    LightningNet,
+    Run,
+    WithHyperparameters,
+)
+
+
+def write_before_launch(directory: Path) -> None:
+    exchange = Exchange(Ring, RawDDPAdapter(device="cpu"), name="argument", verify=False)
+    trainer = pl.Trainer(accelerator="cpu", logger=False, enable_checkpointing=False)
+    trainer.strategy.connect(WithHyperparameters(TOPOLOGIES, exchange))
+    trainer.save_checkpoint(directory / "hyperparameters.ckpt")
+
+    model = LightningNet("plain")
+    # The model records where its rank was read, so keep this file's path out of that record.
+    eval(compile("model.exchange.rank", "train.py", "eval"), {"model": model})
+    torch.save(model, directory / "early_read.pt")
+
+
+def write_on_rank(rank: int, directory: Path, store: str) -> None:
+    dist.init_process_group("gloo", init_method=f"file://{store}", rank=rank, world_size=2)
+    for runtime in RUNTIMES:
+        for kind in CHECKPOINT_KINDS:
+            run = Run(runtime, kind)
+            run.fit()
+            run.save(directory / f"{runtime}_{kind}.ckpt")
+            if runtime == "raw" and kind == "slices":
+                torch.save(run.model.state_dict(), directory / f"state_dict_{rank}.pt")
+        for kind in PICKLE_KINDS:
+            run = Run(runtime, kind)
+            is_saved = rank == 0 or kind == "slices"
+            if is_saved:
+                torch.save(run.model, directory / f"{runtime}_{kind}_before_{rank}.pt")
+            run.fit()
+            if is_saved:
+                torch.save(run.model, directory / f"{runtime}_{kind}_after_{rank}.pt")
+
+    # A pickle can't contain a process group, so it has a placeholder instead.
+    groups = {"default": dist.group.WORLD, "other": dist.new_group([0, 1])}
+    exchanges = {name: Exchange(Ring, RawDDPAdapter(group)) for name, group in groups.items()}
+    exchanges["alone"] = Exchange(Ring, RawDDPAdapter(alone=True))
+    exchanges["closed"] = Exchange(Ring, RawDDPAdapter())
+    exchanges["closed"].close()
+    if rank == 0:
+        torch.save(exchanges, directory / "exchanges.pt")
+    dist.barrier()
+
+
+def write(directory: Path) -> None:
+    directory.mkdir(exist_ok=True)
+    write_before_launch(directory)
+    with tempfile.TemporaryDirectory() as temporary:
+        start_processes(write_on_rank, (directory, f"{temporary}/store"), nprocs=2)
+
+
+if __name__ == "__main__":
+    write(Path(sys.argv[1]))
