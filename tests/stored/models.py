@@ -122,7 +122,7 @@ class LightningNet(Net, pl.LightningModule):
 
 
 class WithHyperparameters(pl.LightningModule):
-    def __init__(self, topologies: dict[str, Any], exchange: Exchange) -> None:
+    def __init__(self, topologies: dict[str, Any], exchange: Exchange) -> None:  # noqa: ARG002
         super().__init__()
         self.save_hyperparameters(logger=False)
 
