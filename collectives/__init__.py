@@ -66,6 +66,7 @@ from ._rank_local.checkpoint_file import read_checkpoint
 from ._rank_local.parameters import RankLocalParameters, independent_replicas, rank_local
 from ._runtime.context import Context
 from ._training.tracker import Tracker
+from ._utils.pickling import restore_pickled
 from .exchange import Adapter, Exchange
 from .topology import Graph, Mesh, Ring, Schedule
 
@@ -89,5 +90,6 @@ __all__ = [
     "independent_replicas",
     "rank_local",
     "read_checkpoint",
+    "restore_pickled",
 ]
 __version__ = "0.1.0"

@@ -15,6 +15,7 @@ from .._operations.host_values import CallKey, gather_integers
 from .._training.coordination import control_exchange, run_on_all_ranks
 from .._training.ddp import check_same_tensors, named_tensors, shared_tensors
 from .._utils.call_site import find_running_modules
+from .._utils.pickling import pickled_class, pickled_function
 from .._utils.reporting import RankAndSize, rank_error
 from .._utils.torch_internals import active_ddp, assume_constant_result
 from ..errors import ArgumentError, CheckpointError, CollectivesError, ContextError
@@ -48,6 +49,7 @@ def find_rank_local_state(module: object) -> RankLocalState | None:
     return local_state if isinstance(local_state, RankLocalState) else None
 
 
+@pickled_class("rank_local_state")
 class RankLocalState:
     """The state that ``rank_local`` or ``independent_replicas`` attaches to a module.
 
@@ -311,6 +313,7 @@ def _list_states() -> list[RankLocalState]:
     ]
 
 
+@pickled_class("exchange_history")
 @dataclass
 class _ExchangeHistory:
     """Lets a copy of an Exchange remember whether a sharded model used the original."""
@@ -353,6 +356,7 @@ def _reject_same_loss() -> None:
 # ---- module hooks --------------------------------------------------------------------------------
 
 
+@pickled_function("before_forward")
 def _before_forward(module: nn.Module, *arguments: object) -> None:
     local_state: RankLocalState = getattr(module, _ATTRIBUTE)
     if not torch.is_grad_enabled():
@@ -375,6 +379,7 @@ def _check_while_compiling(key: str) -> None:
     _states_by_key[key].check_forward()
 
 
+@pickled_function("after_forward")
 def _after_forward(module: nn.Module, *_: object) -> None:
     """Raise an error if a module that contains only one shard ran in a single process."""
     if torch.compiler.is_dynamo_compiling():  # Otherwise, each instance would need its own graph.
@@ -385,6 +390,7 @@ def _after_forward(module: nn.Module, *_: object) -> None:
         raise _missing_shards_error("forward", alternative)
 
 
+@pickled_function("before_ddp_forward")
 def _before_ddp_forward(ddp: DistributedDataParallel, *arguments: object) -> None:
     if torch.compiler.is_dynamo_compiling() or not torch.is_grad_enabled():
         return
@@ -394,6 +400,7 @@ def _before_ddp_forward(ddp: DistributedDataParallel, *arguments: object) -> Non
         local_state._grad_hooks.start_step(is_accumulating=not ddp.require_backward_grad_sync)
 
 
+@pickled_function("after_state_dict")
 def _after_state_dict(
     module: nn.Module, state_dict: dict[str, Any], prefix: str, metadata: dict[str, Any]
 ) -> None:
@@ -401,6 +408,7 @@ def _after_state_dict(
     local_state.weights.after_state_dict(state_dict, prefix, metadata)
 
 
+@pickled_function("before_load_state_dict")
 def _before_load_state_dict(
     module: nn.Module,
     state_dict: dict[str, Any],

@@ -16,6 +16,7 @@ import torch
 from torch import distributed as dist
 
 from .._utils.duck_typing import is_instance
+from .._utils.pickling import pickled_class, pickled_function
 from .._utils.reporting import RankAndSize, at_rank, rank_error
 from ..errors import ArgumentError, ContextError
 from .context import Context, SimulatedContext
@@ -40,6 +41,10 @@ def default_group() -> ProcessGroup | None:
     return dist.group.WORLD
 
 
+_pickled_default_group = pickled_function("default_group")(default_group)
+
+
+@pickled_class("group_choice")
 class GroupChoice:
     """The user's choice of process group. Unlike a process group, it can be pickled.
 
@@ -86,7 +91,7 @@ class GroupChoice:
             return self.__dict__
         state = dict(self.__dict__)
         if self.group is default_group():
-            state["group"] = default_group
+            state["group"] = _pickled_default_group
         else:
             state["group"] = _raise_group_not_pickled
         return state
@@ -117,6 +122,7 @@ class GroupChoice:
         return group
 
 
+@pickled_function("lost_group")
 def _raise_group_not_pickled() -> None:
     raise ContextError(
         "group=: the adapter was pickled, but process groups cannot be pickled. Instead of the"

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, TypeVar
 from .._network.rendezvous import group_store
 from .._operations.host_values import CallKey, gather_integers, gather_json
 from .._runtime.process_group import default_group
+from .._utils.pickling import pickled_class
 from .._utils.reporting import at_rank
 from ..errors import ExchangeError, ExchangeTimeout
 from ..exchange import Adapter, Exchange, GroupAdapter
@@ -31,6 +32,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
+@pickled_class("context_only_adapter")
 class _ContextOnlyAdapter(Adapter):
     """Reuses another adapter's context, but keeps the default behavior for all other hooks."""
 

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import torch
 from torch import Tensor, nn
 
+from .._utils.pickling import pickled_class
 from .._utils.reporting import abbreviate, see_docs
 from .._utils.values import checksum
 from .coordination import find_mismatched_items, is_equal_across_ranks
@@ -21,6 +22,7 @@ if TYPE_CHECKING:
 _MAX_HASHED_BYTES = 2**28  # We only sum larger buffers, since hashing requires a CPU copy.
 
 
+@pickled_class("initial_values")
 class InitialValues(NamedTuple):
     """A rank's seed, and the checksums of its shared tensors before DDP overwrites them.
 

@@ -9,6 +9,7 @@
 ``memory``           inspects tensor memory and caches large CPU buffers
 ``name_clash``       detects a project that shadows the ``adapters`` package
 ``overrides``        replaces a method on a single object
+``pickling``         gives private classes and functions permanent names in pickles
 ``porting``          catches habits from ``torch.distributed`` that don't carry over
 ``precision``        accumulates fp16 and bf16 values in float32
 ``reporting``        formats error messages and tables

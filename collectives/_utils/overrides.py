@@ -12,11 +12,13 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from ..errors import ContextError
+from .pickling import pickled_class
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
 
+@pickled_class("override")
 class _InterceptedMethod:
     def __init__(
         self, target: object, name: str, function: Callable[..., Any], previous: Any

@@ -6,9 +6,12 @@ import inspect
 from collections.abc import Callable, ItemsView, Iterator, Mapping, Sequence, ValuesView
 from typing import Any, NamedTuple
 
+from ._core import pickled_class
+
 _Parameter = inspect.Parameter
 
 
+@pickled_class("parallel.parameters")
 class Parameters(NamedTuple):
     """A picklable summary of a function's signature, with just the details that a wrapper needs.
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, get_args
 from torch import Tensor, nn
 
 from ..errors import ArgumentError
-from ._core import disable_compile, rank_error
+from ._core import disable_compile, pickled_class, rank_error
 from .axes import as_axes
 from .consistency import comparable_inputs
 from .conversion import Attachment, find_conversions
@@ -174,6 +174,7 @@ def _check_embedding(
         )
 
 
+@pickled_class("parallel.unsharded_method")
 class _UnshardedMethod(Override):
     """Overrides a method, such as ``generate``, so that each rank runs it without sharding."""
 
@@ -185,6 +186,7 @@ class _UnshardedMethod(Override):
         return self.conversion.unsharded(self.original, *args, **kwargs)
 
 
+@pickled_class("parallel.embedding_hooks")
 class _EmbeddingHooks(Attachment):
     """Hooks that shard an embedding's output, so the rest of the model runs on sharded tensors."""
 

@@ -10,7 +10,7 @@ import torch
 from torch import nn
 
 from ..errors import ArgumentError, ContextError, TopologyError
-from ._core import disable_compile, endpoint_of, inline_or_skip
+from ._core import disable_compile, endpoint_of, inline_or_skip, pickled_class
 from .consistency import warming_up
 
 if TYPE_CHECKING:
@@ -116,6 +116,7 @@ class Attachment:
         return not torch.compiler.is_dynamo_compiling() and torch.compiler.is_exporting()
 
 
+@pickled_class("parallel.conversion")
 class Conversion:
     """Records the changes made by one call to ``context_parallel`` or ``domain_parallel``.
 

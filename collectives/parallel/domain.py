@@ -14,6 +14,7 @@ from ._core import (
     disable_compile,
     endpoint_of,
     is_capturing,
+    pickled_class,
     pytree,
     rank_error,
 )
@@ -118,6 +119,7 @@ def domain_parallel(
     return model
 
 
+@pickled_class("parallel.sharded_method")
 class _ShardedMethod(Override):
     """Overrides a model's method to shard its input and check that all ranks' arguments match."""
 

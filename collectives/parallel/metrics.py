@@ -27,7 +27,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from ._core import RankAndSize, checksum, find_replicas, pytree, rank_error
+from ._core import RankAndSize, checksum, find_replicas, pickled_class, pytree, rank_error
 from .arguments import CallArguments, Parameters
 from .axes import spans_subgroup
 from .sharded import full_tensor
@@ -76,6 +76,7 @@ def metric_sync_fn(exchange: Exchange, *, replicate: Axis | Sequence[Axis]) -> G
     return _GatherFromReplicas(exchange, replicate)
 
 
+@pickled_class("parallel.metric_sync_fn")
 @dataclass(frozen=True)
 class _GatherFromReplicas:
     """The ``dist_sync_fn`` returned by :func:`metric_sync_fn`."""

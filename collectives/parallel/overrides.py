@@ -12,7 +12,7 @@ from typing import Any
 from torch import nn
 
 from ..errors import ArgumentError
-from ._core import disable_compile, inline_or_skip
+from ._core import disable_compile, inline_or_skip, pickled_class, pickled_function
 from .arguments import CallArguments, Parameters
 
 # The attribute that stores a module's overrides. It's pickled and deep-copied with the module.
@@ -135,6 +135,7 @@ class _UnboundOverride:
 # ---- copying and pickling methods that other libraries have wrapped ------------------------------
 
 
+@pickled_class("parallel.method")
 class _PicklableMethod(partial[Any]):
     """A bound method that's pickled with its function, instead of being looked up by name."""
 
@@ -154,6 +155,7 @@ def _as_method(original: Callable[..., Any]) -> Callable[..., Any]:
     return original
 
 
+@pickled_class("parallel.mixed_precision_forward")
 class _MixedPrecisionForward:
     """Calls a ``forward`` that accelerate wrapped in autocast before the model was converted.
 
@@ -185,6 +187,7 @@ class _MixedPrecisionForward:
         return {**vars(self), "wrapped": _Substitute(self.wrapped, when_pickled=self.unwrapped)}
 
 
+@pickled_function("parallel.state_with_overrides")
 def _state_with_overrides(module: nn.Module) -> dict[str, object]:
     """Implement ``__getstate__`` for a module that has overrides.
 
@@ -243,5 +246,6 @@ class _CopiedStateHook(_Substitute):
         )
 
 
+@pickled_function("parallel.identity")
 def _identity(value: object) -> object:
     return value

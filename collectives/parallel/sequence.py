@@ -9,7 +9,15 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from ._core import Group, RankAndSize, group_along, index_of_axis, is_capturing, rank_error
+from ._core import (
+    Group,
+    RankAndSize,
+    group_along,
+    index_of_axis,
+    is_capturing,
+    pickled_class,
+    rank_error,
+)
 from .consistency import (
     check_fsdp_mesh,
     check_same_sample,
@@ -38,6 +46,7 @@ _OPERATION = "context_parallel"
 _COMPARED_VALUES = 4096  # Number of elements per float tensor to compare across ranks.
 
 
+@pickled_class("parallel.sequence_conversion")
 class SequenceConversion(Conversion):
     """A conversion that shards a model's sequences along one or two mesh axes.
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, TypeGuard, TypeVar, cast
 
 import torch
 
-from .._core import disable_compile, inline_or_skip
+from .._core import disable_compile, inline_or_skip, pickled_function
 from ..torch_internals import active_compiler, call_with_compiler
 from .allowlist import is_trusted
 
@@ -74,6 +74,7 @@ def _is_intercepted(checkpoint: object) -> TypeGuard[partial[object]]:
     return isinstance(checkpoint, partial) and checkpoint.func is _checkpoint_and_compile
 
 
+@pickled_function("parallel.checkpoint")
 @compile_only_callees
 def _checkpoint_and_compile(
     checkpoint: Callable[..., object],

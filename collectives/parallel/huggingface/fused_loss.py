@@ -19,7 +19,7 @@ from torch.overrides import TorchFunctionMode
 
 from ...errors import ArgumentError
 from .. import torch_internals as internals
-from .._core import RankAndSize, disable_compile, inline_or_skip, pytree, rank_error
+from .._core import RankAndSize, disable_compile, inline_or_skip, pickled_class, pytree, rank_error
 from ..overrides import Override
 from ..torch_internals import PrivateAten
 from .deferred_logits import DeferredLogits, cannot_fuse, defer_linear
@@ -69,6 +69,7 @@ def _find_head(model: nn.Module) -> nn.Module | None:
     return head
 
 
+@pickled_class("parallel.fused_forward")
 class _FusedForward(Override):
     """Overrides a model's ``forward`` to defer the head's output and leave out the logits."""
 

@@ -33,6 +33,7 @@ from .._core import (
     disable_compile,
     inline_or_skip,
     is_plain_backward,
+    pickled_class,
     pytree,
     rank_error,
     upcast,
@@ -94,6 +95,7 @@ class Obstacle(Enum):
     USER_CODE = auto()
 
 
+@pickled_class("parallel.layer_forward")
 class LayerForward(ProbedForward, Attachment):
     """Overrides ``forward`` for a layer, or for a block directly inside a layer.
 

@@ -22,7 +22,14 @@ import torch
 from torch import Tensor, nn
 
 from ...errors import GatherWarning
-from .._core import disable_compile, inline_or_skip, pytree, rank_error
+from .._core import (
+    disable_compile,
+    inline_or_skip,
+    pickled_class,
+    pickled_function,
+    pytree,
+    rank_error,
+)
 from ..consistency import comparable_inputs
 from ..conversion import Attachment
 from ..overrides import Override
@@ -93,6 +100,7 @@ def _is_rotary_embedding(module: nn.Module) -> bool:
     return "Rotary" in type(module).__name__
 
 
+@pickled_function("parallel.shard_positions")
 @disable_compile
 def _shard_positions(
     _module: nn.Module, args: tuple[object, ...], kwargs: dict[str, object]
@@ -113,6 +121,7 @@ def _shard_positions(
     return args, kwargs
 
 
+@pickled_class("parallel.sharded_forward")
 class _ShardedForward(Override, Attachment):
     """Overrides ``forward`` on a model, backbone or text model. A call may start at any of them."""
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from typing import TYPE_CHECKING, Literal, NamedTuple, cast
 
-from .._core import disable_compile
+from .._core import disable_compile, pickled_class
 from ..overrides import Override
 from ..sequence import SequenceConversion
 from .compiling import intercept_checkpoint, restore_checkpoint
@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 Method = Literal["auto", "ring", "ulysses"]
 
 
+@pickled_class("parallel.token_arguments")
 class TokenArguments(NamedTuple):
     """The names of the arguments that depended on the tokens when the probe tested a module.
 
@@ -46,6 +47,7 @@ class ProbedForward(Override):
     token_arguments: TokenArguments | None = None
 
 
+@pickled_class("parallel.text_conversion")
 class TextConversion(SequenceConversion):
     """A conversion for a transformers model that takes tokens as input.
 

@@ -1,0 +1,169 @@
+"""Tests that new pickles only refer to public classes and functions."""
+
+from __future__ import annotations
+
+import copy
+import importlib
+import pickle
+import pickletools
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from torch.distributed.device_mesh import init_device_mesh
+from torch.nn.parallel import DistributedDataParallel
+
+from adapters.lightning import LightningAdapter
+from adapters.raw_ddp import RawDDPAdapter
+from collectives import Exchange, Ring, restore_pickled
+from collectives._utils import pickling
+from collectives.errors import CheckpointError
+from collectives.nn import SigLipLoss
+from collectives.parallel import context_parallel, metric_sync_fn
+from tests.api.test_interface import PUBLIC_NAMES
+from tests.stored.models import (
+    BATCH,
+    CHECKPOINT_KINDS,
+    PICKLE_KINDS,
+    RUNTIMES,
+    TOPOLOGIES,
+    LightningNet,
+    Run,
+    local_slice,
+)
+from tests.support.docs import ROOT
+from tests.support.lightning_runners import make_runtime
+
+# Users' files contain these names, so never remove or change one.
+PERMANENT_NAMES = """
+    after_forward after_state_dict before_ddp_forward before_forward before_load_state_dict
+    context_only_adapter default_group early_read_check exchange_history group_adapter group_choice
+    initial_values job lost_group names_and_patterns override rank_local_parameters rank_local_state
+    selection unscale weights_state
+    adapters.back_reference adapters.configure_callbacks adapters.references adapters.start_run
+    parallel.checkpoint parallel.conversion parallel.embedding_hooks parallel.fused_forward
+    parallel.identity parallel.layer_forward parallel.method parallel.metric_sync_fn
+    parallel.mixed_precision_forward parallel.parameters parallel.sequence_conversion
+    parallel.shard_positions parallel.sharded_forward parallel.sharded_method
+    parallel.state_with_overrides parallel.text_conversion parallel.token_arguments
+    parallel.unsharded_method
+"""
+
+
+def private_globals(value: object) -> set[str]:
+    """Return the names in a pickle that belong to this library but aren't public."""
+    found = set()
+    for opcode, argument, _ in pickletools.genops(pickle.dumps(value, protocol=2)):
+        if opcode.name != "GLOBAL" or not str(argument).startswith(("collectives", "adapters")):
+            continue
+        module, name = str(argument).split()
+        is_exported = any(
+            name in names.split() and f"{module}.".startswith(f"{package}.")
+            for package, names in PUBLIC_NAMES.items()
+        )
+        if "._" in module or not is_exported:
+            found.add(f"{module}.{name}")
+    return found
+
+
+def test_private_globals_are_found() -> None:
+    assert private_globals([Ring, pickling.pickled_class]) == {
+        "collectives._utils.pickling.pickled_class"
+    }
+
+
+@pytest.mark.parametrize("runtime", RUNTIMES)
+@pytest.mark.ranks(2)
+def test_models_before_and_after_a_run(runtime: str) -> None:
+    for kind in sorted({*PICKLE_KINDS, *CHECKPOINT_KINDS}):
+        run = Run(runtime, kind)
+        assert not private_globals(run.model)
+        run.fit()
+        assert not private_globals(run.model)
+
+
+def test_model_after_an_early_read() -> None:
+    model = LightningNet("plain")
+    assert model.exchange.rank == 0
+    assert not private_globals(model)
+
+
+@pytest.mark.ranks(2)
+def test_model_with_an_adapter_from_the_trainer() -> None:
+    trainer = make_runtime("Trainer", max_epochs=1)
+    model = LightningNet("plain")
+    model.exchange = Exchange(Ring, LightningAdapter(trainer))
+    batches: Any = [local_slice(BATCH)]
+    trainer.fit(model, torch.utils.data.DataLoader(batches, batch_size=None))
+    assert not private_globals(model)
+
+
+@pytest.mark.ranks(2)
+def test_objects_that_a_model_may_contain() -> None:
+    model = Run("raw", "slices").model
+    wrapped = DistributedDataParallel(model)
+    model.exchange.join(wrapped(local_slice(BATCH))).backward()
+    scaler = torch.amp.GradScaler("cpu")
+    model.rank_local_parameters.sync_scaler(scaler)
+    objects = [
+        wrapped,
+        scaler,
+        TOPOLOGIES,
+        SigLipLoss(group=torch.distributed.new_group([0, 1])),
+        Exchange.from_device_mesh(init_device_mesh("cpu", (2,))),
+        metric_sync_fn(model.exchange, replicate="ring"),
+    ]
+    assert not private_globals(objects)
+
+
+@pytest.mark.slow
+@pytest.mark.ranks(2)
+def test_converted_transformer() -> None:
+    from tests.support.language_models import make_batch, small_model
+
+    exchange = Exchange(Ring, RawDDPAdapter(device="cpu"))
+    model = context_parallel(small_model(), exchange, fused_loss=True).train()
+    assert not private_globals(model)
+    model.gradient_checkpointing_enable()
+    model.disable_input_require_grads()  # Its hook is a local function, which can't be pickled.
+    batch = make_batch("plain")
+    loss = model(**batch).loss
+    exchange.join(loss).backward()
+    assert not private_globals(model)
+    torch.testing.assert_close(pickle.loads(pickle.dumps(model))(**batch).loss, loss)
+
+
+def test_permanent_names() -> None:
+    importlib.import_module("collectives.parallel")
+    assert set(pickling._factories) == set(PERMANENT_NAMES.split())
+
+
+def test_name_from_a_newer_version() -> None:
+    with pytest.raises(CheckpointError, match=r"'parallel\.unknown', so it was saved by a newer"):
+        restore_pickled("parallel.unknown")
+
+
+class LabeledExchange(Exchange[Ring]):
+    arguments = ""
+
+
+def test_subclass_keeps_its_attributes() -> None:
+    exchange = LabeledExchange(Ring, RawDDPAdapter(), name="labeled", timeout=7, verify=False)
+    exchange.arguments = "mine"
+    for copied in (copy.deepcopy(exchange), pickle.loads(pickle.dumps(exchange))):
+        assert vars(copied).keys() == vars(exchange).keys()
+        assert copied.arguments == "mine"
+        assert copied._endpoint.settings[2:] == ("labeled", 7, False, True)
+
+
+@pytest.mark.slow
+def test_new_process_imports_what_the_pickle_needs(tmp_path: Path) -> None:
+    path = tmp_path / "trunk.pt"
+    torch.save(Run("raw", "domain").model.trunk, path)
+    code = (
+        "import sys, torch; torch.load(sys.argv[1], weights_only=False)(torch.ones(1, 2).double())"
+    )
+    subprocess.run([sys.executable, "-c", code, path], cwd=ROOT, check=True, timeout=120)
