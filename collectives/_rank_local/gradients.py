@@ -16,6 +16,7 @@ from torch.utils.hooks import unserializable_hook
 from .._operations.host_values import CallKey, all_reduce_max
 from .._protocol.messages import differentiable
 from .._utils.overrides import override, restore
+from .._utils.pickling import pickled_function
 from .._utils.precision import widest_float
 from .._utils.torch_internals import SCALER_UNSCALE_METHOD, preserve_version_counter
 from .._utils.values import format_arguments
@@ -178,6 +179,7 @@ def share_overflows(scaler: object, exchange: Exchange | None) -> None:
         override(scaler, SCALER_UNSCALE_METHOD, partial(_unscale, exchange))
 
 
+@pickled_function("unscale")
 def _unscale(
     exchange: Exchange,
     _scaler: object,

@@ -9,6 +9,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
+from .._utils.pickling import pickled_class
 from .._utils.reporting import at_rank, see_docs
 from ..errors import ArgumentError, ContextError
 from ..exchange import Exchange
@@ -217,6 +218,7 @@ def _mark_module(
     return local_params
 
 
+@pickled_class("rank_local_parameters")
 class RankLocalParameters:
     """Clips, saves and loads a model with rank-local tensors. Returned by :func:`rank_local`.
 

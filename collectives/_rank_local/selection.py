@@ -11,6 +11,7 @@ from torch import distributed as dist
 
 from .._operations.host_values import CallKey, gather_json
 from .._training.ddp import named_tensors
+from .._utils.pickling import pickled_class
 from .._utils.reporting import abbreviate, rank_error, see_docs
 from .._utils.torch_internals import (
     ignored_by_ddp,
@@ -48,6 +49,7 @@ class ShardPlacement(NamedTuple):
     replicas: Group
 
 
+@pickled_class("selection")
 @dataclass(frozen=True)
 class Selection:
     """The arguments passed to ``rank_local`` or ``independent_replicas``.
@@ -248,6 +250,7 @@ class Selection:
             )
 
 
+@pickled_class("names_and_patterns")
 class _NamesAndPatterns(set[str]):
     """A set of names whose ``in`` test also accepts any name that matches one of the patterns."""
 

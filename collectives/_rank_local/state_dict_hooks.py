@@ -21,6 +21,7 @@ from torch import Size, Tensor
 from torch import distributed as dist
 
 from .._group_exchanges import simulated_rank
+from .._utils.pickling import pickled_class
 from .._utils.reporting import rank_error
 from ..errors import CheckpointError
 from .checkpoint_file import gather_full_checkpoint, select_local_checkpoint
@@ -44,6 +45,7 @@ if TYPE_CHECKING:
     StateDict = dict[str, Any]
 
 
+@pickled_class("weights_state")
 @dataclass
 class WeightsState:
     """Tracks which shard a ``rank_local`` module's weights belong to, and where they came from.
