@@ -1,4 +1,4 @@
-"""Tests that the files from every earlier format still load, with the right values."""
+"""Tests that the files from earlier versions still load, with the right values."""
 
 from __future__ import annotations
 
@@ -34,10 +34,10 @@ from tests.stored.models import (
     reference_loss,
 )
 
-FORMATS = sorted(Path(__file__).parent.glob("format*"))
+FOLDERS = sorted(Path(__file__).parent.glob("files_*"))
 
 
-@pytest.fixture(params=FORMATS, ids=lambda path: path.name)
+@pytest.fixture(params=FOLDERS, ids=lambda path: path.name)
 def folder(request: pytest.FixtureRequest) -> Any:
     return request.param
 
@@ -226,8 +226,8 @@ def test_unpickled_objects_have_every_attribute(folder: Path, runtime: str) -> N
             assert not missing, cls
 
 
-# Format 1 can also contain these names. There are no stored files for most of them, because a
-# pickled transformers model only loads in the version of transformers that saved it.
+# The first pickles can also contain these names. Most come from converted transformers models,
+# which we can't store because they depend on the version of transformers.
 OTHER_NAMES = {
     "adapters._lightning.callback": "configure_callbacks",
     "collectives._rank_local.gradients": "_unscale",
@@ -251,7 +251,7 @@ OTHER_NAMES = {
 }
 
 
-def test_other_names_in_format_1_still_exist() -> None:
+def test_other_names_in_old_pickles_still_exist() -> None:
     for module, names in OTHER_NAMES.items():
         for name in names.split():
             assert callable(pkgutil.resolve_name(f"{module}:{name}"))

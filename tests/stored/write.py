@@ -1,10 +1,11 @@
-"""Writes a set of stored files: ``python -m tests.stored.write DIRECTORY``.
+"""Writes a set of stored files: ``python -m tests.stored.write tests/stored/files_N``.
 
-Never rewrite or edit a set that's been committed, because it stands for files that users have.
+Use the oldest supported Python, PyTorch and Lightning, so that every supported version can read the
+files. Never rewrite or edit a released set, because it stands for files that users have.
 
-``format1`` was written by commit 97cab684, with this directory copied into its checkout. The
-exception is ``early_read_with_check.pt``, which is commit 22354adb's ``early_read.pt``. Use the
-oldest supported Python, PyTorch and Lightning, so that every supported version can read the files.
+- ``files_1`` was written by commit 97cab684, with this script and ``models.py`` copied into its
+  checkout. The exception is ``early_read_with_check.pt``, which is 22354adb's ``early_read.pt``.
+- ``files_2`` is the first set whose pickles use ``restore_pickled``.
 """
 
 from __future__ import annotations
