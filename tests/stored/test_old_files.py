@@ -115,6 +115,13 @@ def test_each_shard_can_be_read(folder: Path, runtime: str, kind: str) -> None:
 
 
 @pytest.mark.ranks(2)
+def test_merged_state_dict_loads_into_a_shard(folder: Path) -> None:
+    model = Run("raw", "slices").model
+    model.load_state_dict(torch.load(folder / "raw_slices.ckpt")["model"])
+    assert_trained(model, STEPS)
+
+
+@pytest.mark.ranks(2)
 def test_state_dict_only_loads_into_its_shard(folder: Path) -> None:
     run = Run("raw", "slices")
     rank = dist.get_rank()
