@@ -31,7 +31,7 @@ BATCH = torch.arange(8.0, dtype=torch.float64).view(4, 2).sin()
 TRUNK = torch.arange(4.0, dtype=torch.float64).view(2, 2).cos()
 TABLE = torch.arange(1.0, 9.0, dtype=torch.float64).view(4, 2).cos()
 
-TOPOLOGIES = {
+TOPOLOGIES: dict[str, Any] = {
     "any_ring": Ring,
     "ring": Ring(2, periodic=False),
     "mesh": Mesh((1, 2), axes=("data", "expert"), periodic=(False, True)),
@@ -97,7 +97,7 @@ class Net(nn.Module):
             return loss
         batch = self.exchange.all_gather(x)
         hidden = full_tensor(self.trunk(batch[None]))[0]
-        scores = (hidden @ table.T).tanh().sum(1)
+        scores: Tensor = (hidden @ table.T).tanh().sum(1)
         if self.kind in ("distinct_names", "slices", "same_names"):
             scores = self.exchange.all_reduce(scores)
         return (scores - 1).square().mean()
@@ -200,7 +200,7 @@ def reference(kind: str, *runs: int, table: Tensor = TABLE) -> tuple[Tensor, Ten
         optimizer = adam([trunk, table])
         for _ in range(steps):
             optimizer.zero_grad()
-            reference_loss(kind, trunk, table).backward()  # type: ignore[no-untyped-call]
+            reference_loss(kind, trunk, table).backward()
             optimizer.step()
     return trunk, table
 

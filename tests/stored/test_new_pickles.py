@@ -6,6 +6,7 @@ import copy
 import importlib
 import pickle
 import pickletools
+import pkgutil
 import subprocess
 import sys
 from pathlib import Path
@@ -21,9 +22,9 @@ from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring, restore_pickled
 from collectives._utils import pickling
 from collectives.errors import CheckpointError
+from collectives.exchange import GroupAdapter
 from collectives.nn import SigLipLoss
 from collectives.parallel import context_parallel, metric_sync_fn
-from tests.api.test_interface import PUBLIC_NAMES
 from tests.stored.models import (
     BATCH,
     CHECKPOINT_KINDS,
@@ -36,6 +37,7 @@ from tests.stored.models import (
 )
 from tests.support.docs import ROOT
 from tests.support.lightning_runners import make_runtime
+from tests.support.reference import documented_objects
 
 # Users' files contain these names, so never remove or change one.
 PERMANENT_NAMES = """
@@ -55,23 +57,22 @@ PERMANENT_NAMES = """
 
 def private_globals(value: object) -> set[str]:
     """Return the names in a pickle that belong to this library but aren't public."""
+    public = documented_objects()
     found = set()
     for opcode, argument, _ in pickletools.genops(pickle.dumps(value, protocol=2)):
         if opcode.name != "GLOBAL" or not str(argument).startswith(("collectives", "adapters")):
             continue
         module, name = str(argument).split()
-        is_exported = any(
-            name in names.split() and f"{module}.".startswith(f"{package}.")
-            for package, names in PUBLIC_NAMES.items()
-        )
-        if "._" in module or not is_exported:
+        if "._" in module or pkgutil.resolve_name(f"{module}:{name}") not in public:
             found.add(f"{module}.{name}")
     return found
 
 
 def test_private_globals_are_found() -> None:
-    assert private_globals([Ring, pickling.pickled_class]) == {
-        "collectives._utils.pickling.pickled_class"
+    found = private_globals([Ring, GroupAdapter, pickling.pickled_class])
+    assert found == {
+        "collectives.exchange.GroupAdapter",
+        "collectives._utils.pickling.pickled_class",
     }
 
 

@@ -144,7 +144,7 @@ def test_hyperparameters(folder: Path) -> None:
     for name, topology in TOPOLOGIES.items():
         expected = Exchange(topology, adapter)
         actual = Exchange(saved.topologies[name], adapter)
-        options = {"step": 1} if name in ("cycle", "exponential") else {}
+        options: Any = {"step": 1} if name in ("cycle", "exponential") else {}
         assert actual.neighbor_all_reduce(x, **options) == expected.neighbor_all_reduce(
             x, **options
         )
