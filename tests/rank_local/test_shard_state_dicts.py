@@ -79,7 +79,9 @@ def test_only_its_own_rank_loads_a_shard(store: Callable[[Any], Any], options: A
 
 
 @pytest.mark.parametrize("store", [copy.copy, copy.deepcopy, through_torch_save])
-def test_dict_only_copies_another_shards_weights_without_the_entry(store: Callable[[Any], Any]) -> None:
+def test_dict_only_copies_another_shards_weights_without_the_entry(
+    store: Callable[[Any], Any],
+) -> None:
     first, _ = simulate(2, lambda adapter: marked_layer(adapter)[0].state_dict())
 
     def program(adapter: Adapter) -> float:
