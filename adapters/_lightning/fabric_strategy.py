@@ -104,7 +104,7 @@ class RankLocalMixin(RankLocalMixinBase):
     def setup_optimizer(self, optimizer: Optimizer) -> Any:
         """Reject optimizers that assume replicated parameters but are given rank-local ones."""
         latest = self._latest
-        parameters = {x for group in optimizer.param_groups for x in group["params"]}
+        parameters = _parameters_of(optimizer)
         if latest is not None and not parameters.isdisjoint(latest.module.parameters()):
             latest.check_optimizers([optimizer])
         return super().setup_optimizer(optimizer)
@@ -214,7 +214,17 @@ class RankLocalStrategy(_FabricBase):
 
 def _shared_keys(state: dict[str, Any]) -> list[str]:
     """Return the keys of the objects that DDP keeps the same on all ranks."""
-    return [key for key, x in state.items() if isinstance(x, DistributedDataParallel | Optimizer)]
+    models = {key: x for key, x in state.items() if isinstance(x, DistributedDataParallel)}
+    shared = {x for model in models.values() for x in model.parameters()}
+    keys = list(models)
+    for key, owner in state.items():
+        if isinstance(owner, Optimizer) and _parameters_of(owner) <= shared:
+            keys.append(key)
+    return keys
+
+
+def _parameters_of(optimizer: Optimizer) -> set[nn.Parameter]:
+    return {x for group in optimizer.param_groups for x in group["params"]}
 
 
 def _is_all_local(module: nn.Module) -> bool:

@@ -76,10 +76,10 @@ class Counters:
         count = partial(self._store.count, f"{self._attempt}/{name}")
         return self._store.health.attempt(count)
 
-    def add(self, name: str, amount: int) -> None:
-        """Add to a counter."""
+    def add(self, name: str, amount: int) -> int | None:
+        """Add to a counter, and return its new value."""
         increment = partial(self._store.increment, f"{self._attempt}/{name}", amount)
-        self._store.health.attempt(increment)
+        return self._store.health.attempt(increment)
 
     def set_busy(self, *, is_busy: bool) -> None:
         """Tell the other ranks whether to wait for this one if they exit."""
@@ -124,7 +124,8 @@ class FailedExit:
         return self._counters.get(f"exiting/{rank}") == 0
 
     def _arrive(self) -> None:
-        self._counters.add("failed", int(self.has_failed))
+        num_failed = self._counters.add("failed", int(self.has_failed))
+        self.has_failed |= bool(num_failed)
         self._counters.add(f"exiting/{self._counters.rank}", 1)
         self._counters.set_busy(is_busy=False)
 

@@ -53,7 +53,7 @@ class OpenError:
         if not self.is_open:
             self.is_open = True
             self._watch_sys_exit()
-            Counters().set_busy(is_busy=True)
+        Counters().set_busy(is_busy=True)  # Always, since the store may have been replaced.
 
     def move_on(self) -> None:
         """Close the error, unless this call is part of handling it or runs in the background."""
@@ -68,7 +68,8 @@ class OpenError:
         self.is_open = False
         self._exit_status = None
         self._exit_reason = ""
-        sys.exit = self._original_exit
+        if getattr(sys.exit, "__wrapped__", None) is self._original_exit:
+            sys.exit = self._original_exit
         if dist.is_initialized():
             Counters().set_busy(is_busy=False)
 
@@ -100,7 +101,7 @@ class OpenError:
         if self.is_open and not has_failed and _read_progress() != self._progress:
             self.close()  # The ranks went on without this library.
         # With sys.exit(main()), the except clause is already over. That could also be an unrelated
-        # failure, so we only count it if the error involved every rank that we might then kill.
+        # failure, so we ignore it after a subgroup's error, which didn't involve the other ranks.
         if self.is_open and not self._is_in_subgroup:
             has_failed |= uncaught is not None or bool(self._exit_status)
         counters = Counters()

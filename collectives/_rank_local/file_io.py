@@ -6,10 +6,11 @@ import errno
 import hashlib
 import os
 import shutil
+import uuid
 import zipfile
 import zlib
-from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from contextlib import contextmanager, suppress
+from typing import IO, TYPE_CHECKING, Any
 
 import torch
 from fsspec.core import url_to_fs
@@ -19,6 +20,8 @@ from .._utils.reporting import rank_error
 from ..errors import CheckpointError
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from ..exchange import Exchange
 
     Checkpoint = dict[str, Any]
@@ -46,7 +49,7 @@ def read_file(path: Path, *, weights_only: bool = True) -> Checkpoint:
 
 
 def write_file(checkpoint: Checkpoint, path: Path, *, follow_link: bool = True) -> None:
-    """Write a file with ``torch.save``, replacing the old one only once the new one is complete."""
+    """Write a file with ``torch.save``, so that there's a complete copy at every moment."""
     filesystem, target = url_to_fs(str(path))
     if filesystem.exists(target) and not filesystem.isfile(target):
         raise CheckpointError(
@@ -63,7 +66,8 @@ def write_file(checkpoint: Checkpoint, path: Path, *, follow_link: bool = True) 
     while _is_complete(filesystem, temporary[-1]):
         temporary.append(f"{temporary[-1]}-next")
     try:
-        _write(filesystem, checkpoint, temporary[-1], target)
+        with _create_like(filesystem, temporary[-1], target) as file:
+            torch.save(checkpoint, file)
     except BaseException as error:
         _remove(filesystem, temporary[-1])
         # If a write fails, torch.save fails again while closing and only reports "unexpected pos".
@@ -89,12 +93,27 @@ def _is_complete(filesystem: Any, path: str) -> bool:
         return zipfile.is_zipfile(file)  # torch.save writes the archive's index last.
 
 
-def _write(filesystem: Any, checkpoint: Checkpoint, temporary: str, target: str) -> None:
-    with filesystem.open(temporary, "wb") as file:
+@contextmanager
+def _create_like(filesystem: Any, path: str, original: str) -> Iterator[IO[bytes]]:
+    """Open a new file that is as private as ``original``."""
+    with filesystem.open(path, "wb") as file:
         if isinstance(filesystem, LocalFileSystem):
-            with suppress(OSError):  # The target may be new, and some file systems have no modes.
-                shutil.copymode(target, temporary)
-        torch.save(checkpoint, file)
+            with suppress(OSError):  # There may be no original, or no modes on this file system.
+                shutil.copymode(original, path)
+        yield file
+
+
+@contextmanager
+def temporary_sibling(path: str, data: memoryview) -> Iterator[str]:
+    """Write ``data`` to a temporary file in the same directory as ``path``, and yield its path."""
+    sibling = path.removesuffix(os.path.basename(path)) + f".loading-{uuid.uuid4()}"  # noqa: PTH119
+    filesystem, plain_sibling = url_to_fs(sibling)
+    try:
+        with _create_like(filesystem, plain_sibling, path) as file:
+            file.write(data)
+        yield sibling
+    finally:
+        _remove(filesystem, plain_sibling)
 
 
 def _move(filesystem: Any, source: str, target: str) -> None:

@@ -162,13 +162,16 @@ def read_replicated_checkpoint(
     shared: Collection[str],
     read: Callable[..., Checkpoint],
     options: Mapping[str, Any],
-) -> Checkpoint:
+) -> Any:
     """Undo :func:`write_replicated_checkpoint`, without communicating."""
     full = read(path, **options)
+    if not isinstance(full, dict):
+        return full
     check_file_version(full, path)
     load_value = partial(deserialize_like_file, path=str(path), read=read, options=options)
     own = pop_rank_state(where, full, load_value)
-    return full | {key: x for key, x in own.items() if key not in shared}
+    full.update({key: x for key, x in own.items() if key not in shared})
+    return full
 
 
 def match_optimizers(

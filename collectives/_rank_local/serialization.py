@@ -3,18 +3,17 @@
 from __future__ import annotations
 
 import io
-import tempfile
-import uuid
+from contextlib import suppress
 from functools import partial
 from pickle import UnpicklingError
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
-from fsspec.core import url_to_fs
 from torch import Tensor
 
 from .._utils.torch_internals import pytree
+from .file_io import temporary_sibling
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -40,20 +39,18 @@ def deserialize_like_file(
     """Deserialize a value from the file at ``path``, trusting it no more than the file itself.
 
     We can't ask ``read`` whether it trusts files, because that depends on the Lightning version and
-    the ``CheckpointIO``. So if a value needs trust, we let ``read`` open it as a separate file.
+    the ``CheckpointIO``, which may go by the location. So if a value needs trust, we let ``read``
+    open it as a temporary file in the same directory.
     """
+    weights_only = options.get("weights_only")
     try:
-        return deserialize(serialized, weights_only=options.get("weights_only") is not False)
+        return deserialize(serialized, weights_only=weights_only is not False)
     except UnpicklingError:
-        with tempfile.TemporaryDirectory() as directory:
-            # A reader might trust local files only, so data from a URL has to stay behind a URL.
-            copy = f"memory://{uuid.uuid4()}.ckpt" if "://" in path else f"{directory}/state.ckpt"
-            filesystem, plain_path = url_to_fs(copy)
-            filesystem.pipe_file(plain_path, serialized.cpu().numpy().tobytes())
-            try:
-                return read(copy, **options)
-            finally:
-                filesystem.rm_file(plain_path)
+        if weights_only:
+            raise
+        with suppress(OSError), temporary_sibling(path, serialized.cpu().numpy().data) as sibling:
+            return read(sibling, **options)
+        raise  # The directory is read-only.
 
 
 def needs_trust(value: object) -> bool:

@@ -207,6 +207,31 @@ finally:
     assert (tmp_path / "saved").exists()
 
 
+@pytest.mark.parametrize("has_retried", [False, True])
+def test_rank_can_copy_its_model_and_save_it(has_retried: bool, tmp_path: Path) -> None:
+    code = f"""
+import copy
+fabric = L.Fabric(accelerator="gpu", devices=2)
+fabric.launch()
+ring = Exchange(Ring, FabricAdapter(fabric))
+try:
+    mismatch()
+except ExchangeMismatch:
+    if {has_retried}:
+        dist.destroy_process_group()
+        time.sleep(3 * fabric.global_rank)
+        start()
+        with suppress(ExchangeMismatch):
+            mismatch()
+if fabric.global_rank == 0:
+    sys.exit(1)
+copy.deepcopy(ring)
+save(10)
+"""
+    assert "Killing" not in run_job(PRELUDE + code, tmp_path, num_gpus=2)
+    assert (tmp_path / "saved").exists()
+
+
 @pytest.mark.parametrize("group", ["None", "dist.new_group([0, 1])"])
 def test_restart_ignores_a_rank_that_was_stopped_while_saving(group: str, tmp_path: Path) -> None:
     code = f"""

@@ -35,14 +35,17 @@ pytestmark = pytest.mark.filterwarnings("ignore:::lightning")
 
 
 class Reader(TorchCheckpointIO):
-    """Only trusts the files whose path starts with ``trusted``."""
+    """Only trusts the files whose path starts with ``trusted``, but not ``except_for``."""
 
-    def __init__(self, trusted: str | tuple[str, ...]) -> None:
+    def __init__(self, trusted: str | tuple[str, ...], except_for: str = "?") -> None:
         self.trusted = trusted
+        self.except_for = except_for
 
     def load_checkpoint(self, path: Any, *_: object, **_options: object) -> Any:
-        with fsspec.open(str(path)) as file:
-            return torch.load(file, weights_only=not str(path).startswith(self.trusted))
+        path = str(path)
+        is_trusted = path.startswith(self.trusted) and not path.startswith(self.except_for)
+        with fsspec.open(path) as file:
+            return torch.load(file, weights_only=not is_trusted)
 
 
 class Stateful(Module):
@@ -96,9 +99,15 @@ def test_untrusted_file_cannot_hide_an_object_in_a_ranks_state(rank: int, tmp_pa
     fit_and_save(Stateful(Fraction(1, 3) if rank else 0), rank, path)
     assert torch.load(path, weights_only=True)["own"] == 0
     fsspec.filesystem("memory").pipe_file("/last.ckpt", path.read_bytes())
-    for source, plugin in [(str(path), Reader(())), ("memory://last.ckpt", Reader("/"))]:
+    for source, plugin in [
+        (str(path), Reader(())),
+        (str(path), Reader("", except_for=str(tmp_path))),
+        ("memory://last.ckpt", Reader("/")),
+    ]:
         with pytest.raises((UnpicklingError, CheckpointError), match="Weights only load failed"):
             resume(source, rank, plugin)
+    dist.barrier()
+    assert not list(tmp_path.glob(".*"))
 
 
 class WithExtraState(nn.Linear):
@@ -215,6 +224,26 @@ def test_fabric_restores_each_ranks_bank(rank: int, tmp_path: Path) -> None:
     assert_same(torch.load(tmp_path / "a")["model"], linear(0).state_dict())
     torch.save({"by_rank": [5, 6]}, tmp_path / f"plain{rank}")
     assert fabric.load(tmp_path / f"plain{rank}") == {"by_rank": [5, 6]}
+    torch.save(linear(0).state_dict(), tmp_path / f"plain{rank}")
+    assert fabric.load(tmp_path / f"plain{rank}")._metadata == {"": {"version": 1}}
+    torch.save([1], tmp_path / f"plain{rank}")
+    assert fabric.load(tmp_path / f"plain{rank}") == [1]
+
+
+@pytest.mark.slow
+@pytest.mark.ranks(2, timeout=100)
+def test_fabric_restores_an_optimizer_outside_ddp(rank: int, tmp_path: Path) -> None:
+    fabric = make_fabric()
+    fabric.launch()
+    head = linear(rank)
+    optimizer = torch.optim.SGD(head.parameters(), lr=0.1, momentum=0.9)
+    (head.bias.sum() * (10 + rank)).backward()
+    optimizer.step()
+    state = {"model": fabric.setup(linear(0)), "head": head, "optimizer": optimizer}
+    fabric.save(tmp_path / "a", state)
+    optimizer.state.clear()
+    fabric.load(tmp_path / "a", state)
+    assert optimizer.state[head.bias]["momentum_buffer"][0] == 10 + rank
 
 
 @pytest.mark.slow
