@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any
 
+from torch import is_tensor
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
@@ -133,15 +135,18 @@ class RankLocalMixin(RankLocalMixinBase):
     ) -> None:
         """Save every rank's shard to a single file."""
         local_state = self._find_local_state_in(state)
-        if local_state is None and not self._has_peers:
+        # A module's own state dict has to stay loadable, so it can't get a key for the other ranks.
+        is_state_dict = isinstance(state, OrderedDict) and all(map(is_tensor, state.values()))
+        if local_state is None and (is_state_dict or not self._has_peers):
             super().save_checkpoint(path, state, storage_options, filter)
             return
         checkpoint = internals.convert_state(self, state, filter or {})
-        write = self._find_writer(storage_options)
         if local_state is None:
             world = world_exchange(self.root_device)
+            write = self._plugin_writer(storage_options)
             write_replicated_checkpoint(world, path, checkpoint, _shared_keys(state), write)
         else:
+            write = self._find_writer(storage_options)
             write_checkpoint(local_state, path, checkpoint, state, write)
 
     def load_checkpoint(self, path: Any, state: Any = None, *args: Any, **options: Any) -> Any:
@@ -155,9 +160,10 @@ class RankLocalMixin(RankLocalMixinBase):
             if local_state is not None:
                 return read_local_checkpoint(local_state, path, objects, read, file_options)
             where = RankAndSize(self.global_rank, self.world_size)
-            return read_replicated_checkpoint(
-                where, path, _shared_keys(objects), read, file_options
-            )
+            checkpoint, own = read_replicated_checkpoint(where, path, read, file_options)
+            for key in own.keys() - _shared_keys(objects):
+                checkpoint[key] = own[key]
+            return checkpoint
 
         # Fabric's method both reads and applies the checkpoint. We only replace the reading.
         override(self.checkpoint_io, "load_checkpoint", read_shard)

@@ -43,9 +43,13 @@ class RankLocalMixinBase(_Strategy):  # type: ignore[misc]
         We avoid Lightning's default writer because it keeps a second copy of the file in memory and
         isn't always atomic.
         """
-        plugin = self.checkpoint_io
-        if type(plugin).__name__ == "TorchCheckpointIO" and storage_options is None:
+        if type(self.checkpoint_io).__name__ == "TorchCheckpointIO" and storage_options is None:
             return partial(write_file, follow_link=follow_link)
+        return self._plugin_writer(storage_options)
+
+    def _plugin_writer(self, storage_options: object) -> Callable[..., object]:
+        """Return a function that writes a checkpoint with the strategy's ``CheckpointIO``."""
+        plugin = self.checkpoint_io
 
         def write(checkpoint: dict[str, Any], path: object) -> None:
             plugin.save_checkpoint(_pin_metadata(checkpoint), path, storage_options=storage_options)

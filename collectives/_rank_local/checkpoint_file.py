@@ -30,6 +30,8 @@ from .provenance import (
     SLICE_SIZES_KEY,
     VERSION_KEY,
     check_file_version,
+    new_shard_entry,
+    shard_key,
     without_provenance,
 )
 from .resharding import FULL_MODEL, MISSING, PARAMS, is_by_shard
@@ -50,6 +52,7 @@ if TYPE_CHECKING:
 
 _SAVE = "save_checkpoint"
 _BY_RANK = "by_rank"
+_SHARD_ENTRIES = "shard_entries"  # A key in the file's metadata.
 _CHUNK_BYTES = 8 << 20
 _load_weights = partial(deserialize, weights_only=True)
 
@@ -257,7 +260,22 @@ class _Contribution:
             full[key] = with_metadata(full[key], versioned)
         if any(other["rest"] for other in by_rank):
             full[_BY_RANK] = [(other["shard"], other["rest"]) for other in by_rank]
-        return with_metadata(full, {"": version})
+        return with_metadata(full, {"": {**version, _SHARD_ENTRIES: self._find_shard_entries()}})
+
+    def _find_shard_entries(self) -> list[Location]:
+        """Return where the user's own dicts, such as a moving average, have a shard entry.
+
+        The file leaves these entries out, but code that pairs such a dict with the model's state
+        dict needs them back. Each location ends with the prefix of the entry's key.
+        """
+        placement = self._resharder.placement
+        own_key = shard_key((placement.shard, placement.num_shards))
+        unknown = {key: x for key, x in self._checkpoint.items() if key not in self._scopes}
+        found = []
+        for at in _find_dicts(unknown, ()):
+            keys = filter(is_shard_key, reduce(getitem, at, unknown) if at else ())
+            found += [(*at, key.removesuffix(own_key)) for key in keys if key.endswith(own_key)]
+        return found
 
 
 def _find_dicts(tree: object, at: Location) -> Iterator[Location]:
@@ -341,6 +359,10 @@ def select_local_checkpoint(
         if at[0] in rest and value is not MISSING:
             with suppress(LookupError):  # Rank 0 may have an optimizer that this rank doesn't.
                 _container(local, at).setdefault(at[-1], value)
+    own_key = shard_key((resharder.placement.shard, resharder.placement.num_shards))
+    for at in state_dict_metadata(full).get("", {}).get(_SHARD_ENTRIES, []):
+        with suppress(LookupError):  # This rank may not have saved that dict.
+            _container(local, at)[at[-1] + own_key] = new_shard_entry("cpu")
     return local
 
 

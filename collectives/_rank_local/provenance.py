@@ -14,6 +14,7 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Any, NoReturn
 
+import torch
 from torch import Tensor
 
 from .._operations.pytrees.flatten import SHARD_KEY_PREFIX
@@ -50,6 +51,15 @@ class ShardEntry(Tensor):
 
     def __deepcopy__(self, memo: object) -> Tensor:
         return self.clone()  # The default doesn't support subclasses.
+
+
+def new_shard_entry(device: torch.device | str) -> Tensor:
+    """Return the value for a shard entry.
+
+    It's empty so that it doesn't broadcast. Code that zips this state dict with one that has no
+    entry then fails, instead of pairing up the wrong tensors.
+    """
+    return torch.empty(0, device=device).as_subclass(ShardEntry)
 
 
 def shard_key(shard_id: ShardId) -> str:

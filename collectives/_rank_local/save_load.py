@@ -159,19 +159,16 @@ def write_replicated_checkpoint(
 def read_replicated_checkpoint(
     where: Ranked,
     path: Path,
-    shared: Collection[str],
     read: Callable[..., Checkpoint],
     options: Mapping[str, Any],
-) -> Any:
-    """Undo :func:`write_replicated_checkpoint`, without communicating."""
+) -> tuple[Any, Checkpoint]:
+    """Return rank 0's checkpoint and the values that differ on this rank. Doesn't communicate."""
     full = read(path, **options)
     if not isinstance(full, dict):
-        return full
+        return full, {}
     check_file_version(full, path)
     load_value = partial(deserialize_like_file, path=str(path), read=read, options=options)
-    own = pop_rank_state(where, full, load_value)
-    full.update({key: x for key, x in own.items() if key not in shared})
-    return full
+    return full, pop_rank_state(where, full, load_value)
 
 
 def match_optimizers(

@@ -17,7 +17,6 @@ import uuid
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-import torch
 from torch import Size, Tensor
 from torch import distributed as dist
 
@@ -32,9 +31,9 @@ from .provenance import (
     PROVENANCE_KEY,
     SLICE_SIZES_KEY,
     VERSION_KEY,
-    ShardEntry,
     ShardId,
     check_version,
+    new_shard_entry,
     pop_shard_ids,
     shard_key,
 )
@@ -179,7 +178,7 @@ class WeightsState:
     def _add_shard_entry(self, state_dict: StateDict, prefix: str, key: str) -> None:
         module = self.selection.module
         device = next((x.device for x in module.parameters()), "cpu")
-        state_dict[prefix + key] = torch.zeros((), device=device).as_subclass(ShardEntry)
+        state_dict[prefix + key] = new_shard_entry(device)
         vars(module)[key] = None  # PyTorch's get_state_dict looks up each key as an attribute.
 
     def before_load(

@@ -159,3 +159,10 @@ def test_last_checkpoint_does_not_overwrite_the_best_through_a_link(tmp_path: Pa
     trainer.fit(Module(EXPERTS), loader(0))
     assert steps(tmp_path / "best.ckpt", "global_step") == [-1]
     assert steps(tmp_path / "last.ckpt", "global_step") == [trainer.global_step]
+
+    (tmp_path / "last.ckpt").unlink()
+    (tmp_path / "last.ckpt").symlink_to("best.ckpt")
+    trainer = make_trainer()
+    trainer.fit(Module(EXPERTS), loader(0))
+    trainer.save_checkpoint(tmp_path / "last.ckpt")
+    assert steps(tmp_path / "best.ckpt", "global_step") == [-1]

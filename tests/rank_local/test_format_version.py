@@ -51,7 +51,7 @@ def test_version_is_recorded_without_adding_a_key(tmp_path: Path) -> None:
     simulate(2, program)
     saved = torch.load(tmp_path / "a", weights_only=True)
     assert list(saved) == ["model"]
-    assert saved._metadata[""] == {"rank_local_format": 1}
+    assert saved._metadata[""] == {"rank_local_format": 1, "shard_entries": []}
     assert saved["model"]._metadata[""]["rank_local_format"] == 1
 
 

@@ -14,6 +14,7 @@ import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
+from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.plugins.io import TorchCheckpointIO
 from torch import Tensor, nn
 
@@ -214,6 +215,16 @@ def test_trainer_restores_each_ranks_bank(rank: int, tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.ranks(2, timeout=100)
+def test_all_ranks_resume_with_the_path_that_rank_0_wrote(rank: int, tmp_path: Path) -> None:
+    savers = [ModelCheckpoint(tmp_path, filename=f"rank{rank}") for _ in range(2)]
+    make_trainer(callbacks=savers[0], enable_checkpointing=True).fit(Bank(), loader(rank))
+    trainer = make_trainer(callbacks=savers[1], enable_checkpointing=True)
+    trainer.fit(Bank(), loader(rank), ckpt_path=tmp_path / "rank0.ckpt")
+    assert savers[1].best_model_path == str(tmp_path / "rank0.ckpt")
+
+
+@pytest.mark.slow
+@pytest.mark.ranks(2, timeout=100)
 def test_fabric_restores_each_ranks_bank(rank: int, tmp_path: Path) -> None:
     fabric = make_fabric()
     fabric.launch()
@@ -226,6 +237,8 @@ def test_fabric_restores_each_ranks_bank(rank: int, tmp_path: Path) -> None:
     assert fabric.load(tmp_path / f"plain{rank}") == {"by_rank": [5, 6]}
     torch.save(linear(0).state_dict(), tmp_path / f"plain{rank}")
     assert fabric.load(tmp_path / f"plain{rank}")._metadata == {"": {"version": 1}}
+    fabric.save(tmp_path / "flat", linear(rank).state_dict())
+    assert_same(dict(torch.load(tmp_path / "flat")), dict(linear(0).state_dict()))
     torch.save([1], tmp_path / f"plain{rank}")
     assert fabric.load(tmp_path / f"plain{rank}") == [1]
 

@@ -159,6 +159,32 @@ def test_code_that_computes_with_a_state_dict_still_works() -> None:
     assert simulate(2, program) == [[5.5] * 3, [6] * 3]
 
 
+def test_moving_average_in_a_dict_resumes(tmp_path: Path) -> None:
+    def program(adapter: Adapter) -> float:
+        model, local_params = marked_layer(adapter)
+        average = {key: x.clone() for key, x in model.state_dict().items()}
+        local_params.save(tmp_path / "a", {"model": model, "extra": {"average": average}})
+        average = local_params.load(tmp_path / "a", {"model": model})["extra"]["average"]
+        for key, x in model.state_dict().items():
+            average[key].lerp_(3 * x, 0.5)
+        model.load_state_dict(average)
+        return model.bias.item()
+
+    assert simulate(2, program) == [2, 4]
+    assert list(torch.load(tmp_path / "a")["extra"]["average"]) == ["weight", "bias"]
+
+
+def test_entry_cannot_be_paired_with_another_tensor() -> None:
+    def program(adapter: Adapter) -> None:
+        model, _ = marked_layer(adapter)
+        *_, entry = model.state_dict().values()
+        for shape in [(), (1,), (3,)]:
+            with pytest.raises(RuntimeError, match=r"shape|size"):
+                torch.ones(shape).lerp_(entry, 0.5)
+
+    simulate(2, program)
+
+
 def test_exchanged_state_dict_loads_on_any_rank() -> None:
     def program(adapter: Any) -> list[float]:
         model, _ = marked_layer(adapter)
@@ -232,9 +258,8 @@ def test_distributed_checkpoint_is_rejected(options: Any, rank: int, tmp_path: P
 @pytest.mark.ranks(2, timeout=100)
 def test_distributed_checkpoint_that_lost_a_shard_is_not_loaded(rank: int, tmp_path: Path) -> None:
     model, _ = marked_layer(RawDDPAdapter())
-    # This writer copies the state dict into plain tensors first, so saving can't be stopped.
-    writer = dcp.FileSystemWriter(tmp_path / "copy")
-    dcp.async_save(model.state_dict(), storage_writer=writer).result()
+    # Once the state dict has been copied into plain tensors, saving can't be stopped.
+    dcp.save(through_numpy(model.state_dict()), checkpoint_id=tmp_path / "copy")
     dcp.save(without_entry(model.state_dict()), checkpoint_id=tmp_path / "bare")
     with dcp_is_rejected():
         dcp.load(model.state_dict(), checkpoint_id=tmp_path / "copy")

@@ -105,6 +105,12 @@ def test_only_a_single_process_runs_alone(
     ("variables", "is_alone"),
     [
         ("RANK=1", False),
+        ("RANK=x", False),
+        ("RANK= WORLD_SIZE=", False),
+        ("RANK=-1", True),
+        ("FLUX_JOB_SIZE=2", False),
+        ("FLUX_JOB_SIZE=1", True),
+        ("PALS_RANKID=1", False),
         ("RANK=x WORLD_SIZE=2", False),
         ("SLURM_PROCID=1", False),
         ("PMIX_RANK=1", False),
