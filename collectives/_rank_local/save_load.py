@@ -159,7 +159,7 @@ def write_replicated_checkpoint(
 def read_replicated_checkpoint(
     where: Ranked,
     path: Path,
-    read: Callable[..., Checkpoint],
+    read: Callable[..., Any],
     options: Mapping[str, Any],
 ) -> tuple[Any, Checkpoint]:
     """Return rank 0's checkpoint and the values that differ on this rank. Doesn't communicate."""

@@ -181,7 +181,7 @@ def test_readme_mismatch_under_other_launchers(launcher: str, tmp_path: Path) ->
     code = readme_with_mismatch()
     if launcher == "ddp_spawn":
         code = code.replace("devices=4", 'devices=4, strategy="ddp_spawn"')
-    torchrun = [] if launcher == "torchrun" else None
+    torchrun: list[str] | None = [] if launcher == "torchrun" else None
     output = run_job(code, tmp_path, num_gpus=4, torchrun=torchrun)
     assert "ExchangeMismatch: only some ranks make this call" in output
 
