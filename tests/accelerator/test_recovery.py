@@ -61,6 +61,31 @@ atexit.register(dist.destroy_process_group)
     run_job(PRELUDE + code + GO_ON[go_on], tmp_path, num_gpus=2, fails=False, torchrun=[])
 
 
+@pytest.mark.parametrize("destroys", [False, True])
+def test_search_with_one_block_per_trial(destroys: bool, tmp_path: Path) -> None:
+    """In the third trial, rank 1 finishes its block and aborts its group."""
+    code = f"""
+from adapters.raw_ddp import RawDDPAdapter
+for trial in ["mismatch", "healthy", "late exception", "healthy", "mismatch"]:
+    try:
+        with RawDDPAdapter() as adapter:
+            rank = adapter.rank
+            dist.all_reduce(ones())
+            x = ones(1 + rank * (trial == "mismatch"))
+            assert Exchange(Ring, adapter).all_reduce(x).item() == 2
+            if trial == "late exception" and rank == 0:
+                raise KeyError
+    except (ExchangeMismatch, KeyError):
+        assert trial != "healthy"
+        if {destroys}:
+            dist.destroy_process_group()
+if rank == 0:
+    save(7)
+"""
+    run_job(PRELUDE + code, tmp_path, num_gpus=2, fails=False, torchrun=[])
+    assert (tmp_path / "saved").exists()
+
+
 def test_sys_exit_is_restored(tmp_path: Path) -> None:
     code = f"""
 original = sys.exit
@@ -220,7 +245,7 @@ except ExchangeMismatch:
     if {has_retried}:
         dist.destroy_process_group()
         time.sleep(3 * fabric.global_rank)
-        start()
+        dist.init_process_group("nccl", rank=fabric.global_rank, world_size=2)
         with suppress(ExchangeMismatch):
             mismatch()
 if fabric.global_rank == 0:
