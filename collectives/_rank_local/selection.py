@@ -262,6 +262,10 @@ class _NamesAndPatterns(set[str]):
         super().__init__(names)
         self._patterns = patterns
 
+    def __reduce__(self) -> tuple[object, ...]:
+        """Leave the cached index out of pickles."""
+        return type(self), (list(self), self._patterns)
+
     @cached_property
     def _index(self) -> Index:
         return index_patterns(self._patterns)
