@@ -118,6 +118,8 @@ def test_compiled_and_eager_ranks_exchange_pytrees() -> None:
     def shift(a: Tensor, b: Tensor) -> list[Tensor]:
         return flatten(exchange.shift(common_trees(a, b)), exchange, "test").tensors
 
+    # Load Dynamo on both ranks now, so that rank 0 doesn't wait for that during an exchange.
+    torch.compile(lambda x: x + 1, backend="eager")(a)
     expected = shift(a, b)
     run = torch.compile(shift, fullgraph=True, backend="eager") if exchange.rank else shift
     torch.testing.assert_close(run(a, b), expected)
