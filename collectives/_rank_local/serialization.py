@@ -29,6 +29,7 @@ def serialize(value: object) -> Tensor:
 
 
 def deserialize(serialized: Tensor, *, weights_only: bool) -> Any:
+    """Undo :func:`serialize`, and put all tensors on the CPU."""
     file = io.BytesIO(serialized.cpu().numpy().data)
     return torch.load(file, map_location="cpu", weights_only=weights_only, mmap=False)
 
