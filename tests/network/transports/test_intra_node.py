@@ -172,6 +172,7 @@ def secret_tensor(value: int) -> torch.Tensor:
 @pytest.mark.ranks(2)
 @pytest.mark.parametrize("fix", ["none", "clone", "variable"])
 def test_tensor_in_secret_memory(rank: int, fix: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.undo()  # These ranks are processes, so readable_own_memory's substitute can't work.
     tensor = secret_tensor(rank)
     if fix == "clone":
         tensor = tensor.clone()
