@@ -172,7 +172,8 @@ def secret_tensor(value: int) -> torch.Tensor:
 @pytest.mark.ranks(2)
 @pytest.mark.parametrize("fix", ["none", "clone", "variable"])
 def test_tensor_in_secret_memory(rank: int, fix: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.undo()  # These ranks are processes, so readable_own_memory's substitute can't work.
+    if intra_node._read_remote.__module__ != intra_node.__name__:  # See readable_own_memory.
+        pytest.skip("needs process_vm_readv")
     tensor = secret_tensor(rank)
     if fix == "clone":
         tensor = tensor.clone()
