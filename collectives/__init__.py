@@ -62,6 +62,7 @@ with _explain_missing_names():
     from ._utils import torch_internals as _torch_internals  # noqa: F401
 
 from . import errors, functional
+from ._data.batch_sampler import global_batch_sampler
 from ._data.even_steps import even_steps
 from ._data.gather_samples import gather_samples
 from ._data.sampler import distributed_sampler
@@ -92,6 +93,7 @@ __all__ = [
     "even_steps",
     "functional",
     "gather_samples",
+    "global_batch_sampler",
     "independent_replicas",
     "rank_local",
     "read_checkpoint",

@@ -69,7 +69,8 @@ class RankLocalMixin(RankLocalMixinBase):
     def process_dataloader(self, dataloader: Any) -> Any:
         """Check that a loader's sampler matches ``samples=``."""
         sampler = getattr(dataloader.batch_sampler, "sampler", dataloader.sampler)
-        self._splits_samples |= getattr(sampler, "num_replicas", None) == self.world_size
+        for candidate in (sampler, dataloader.batch_sampler):
+            self._splits_samples |= getattr(candidate, "num_replicas", None) == self.world_size
         self._check_samplers()
         return super().process_dataloader(dataloader)
 

@@ -18,6 +18,7 @@ from torch.utils.data import (
 )
 
 from collectives import Context, Exchange
+from collectives._data.batch_sampler import GlobalBatchSampler
 from collectives._runtime.process_group import GroupChoice, complete_context, find_context
 from collectives._training.coordination import world_exchange
 from collectives._utils.duck_typing import is_instance
@@ -124,6 +125,8 @@ def is_plain_loader(loader: Any) -> bool:
     if getattr(type(loader), "__iter__", None) is not DataLoader.__iter__:
         return False
     sampler = loader.sampler if loader.batch_sampler is None else loader.batch_sampler
+    if isinstance(sampler, GlobalBatchSampler):
+        return True
     if type(sampler) is BatchSampler:
         sampler = sampler.sampler
     # Lightning's wrapper always yields exactly len() indices, no matter which sampler it wraps.

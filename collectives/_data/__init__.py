@@ -1,6 +1,8 @@
 """Helpers for data loading and evaluation: samplers, uneven inputs and gathering outputs.
 
 ``sampler``         gives the same samples to the ranks that shard them (``distributed_sampler``)
+``batch_sampler``   yields the same global batches on any number of ranks (``global_batch_sampler``)
+``permutation``     shuffles a dataset's indices without storing them, for ``batch_sampler``
 ``even_steps``      makes every rank run the same number of steps (``even_steps``)
 ``gather_samples``  collects one row per sample from all ranks, in order (``gather_samples``)
 

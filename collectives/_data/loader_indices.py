@@ -25,8 +25,10 @@ from torch.utils.data import (
 
 from .._utils.reporting import see_docs
 from ..exchange import Adapter
+from .batch_sampler import GlobalBatchSampler
 from .columns import SampleError
 from .even_steps import loader_length
+from .sampler import ReplicatedSampler
 
 PASS_IDS_HINT = (
     "pass ids= instead of loader=, with an integer or string that identifies each sample in the"
@@ -68,6 +70,8 @@ def find_indices(
             problem = "the sampler shuffles, and its epoch may have changed since the pass began"
             raise SampleError(problem, f"Use shuffle=False for evaluation, or {PASS_IDS_HINT}.")
 
+    if isinstance(sampler, GlobalBatchSampler):
+        sampler = sampler._batches(sampler.sampler.latest_epoch)  # Don't start a new epoch.
     steps = [_to_indices(keys) for keys in sampler]
     _check_nothing_dropped(outputs, len(steps), loader)
     _check_count(outputs, len(steps[:scheduled]))
@@ -125,6 +129,8 @@ def _find_sampler(loader: Any) -> Any:
 def _check_sampler(sampler: Any) -> DistributedSampler[Any] | None:
     """Check that a sampler's order is reproducible. Return its ``DistributedSampler``, if any."""
     name = type(sampler).__name__
+    if isinstance(sampler, GlobalBatchSampler):
+        return _as_distributed_sampler(sampler)
     if _iterates_like(sampler, BatchSampler):
         return _check_sampler(sampler.sampler)
     if _iterates_like(sampler, SequentialSampler, list, tuple, range):
@@ -137,6 +143,17 @@ def _check_sampler(sampler: Any) -> DistributedSampler[Any] | None:
             f"To fix this, {PASS_IDS_HINT}.",
         )
     return cast("DistributedSampler[Any]", sampler)
+
+
+def _as_distributed_sampler(sampler: GlobalBatchSampler) -> DistributedSampler[Any]:
+    """Return a sampler with the same options as ``sampler``, for comparing them across ranks."""
+    order = sampler.sampler
+    dataset: Any = order.dataset
+    options = ReplicatedSampler[Any](
+        dataset, sampler.num_replicas, sampler.rank, order.shuffle, order.seed
+    )
+    options.set_epoch(order.latest_epoch)
+    return options
 
 
 def _iterates_like(candidate: object, *classes: Any) -> bool:

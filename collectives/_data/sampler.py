@@ -77,21 +77,7 @@ def distributed_sampler(
         >>> simulate(4, program)
         [[0, 2], [0, 2], [1, 3], [1, 3]]
     """
-    context = exchange._adapter.context()
-    # With simulate() or alone=True, there's no process group and the Exchange covers the entire
-    # job.
-    if context.group is not None and context.size < dist.get_world_size():
-        # We can't tell whether the remaining ranks are data, tensor or pipeline parallel.
-        raise rank_error(
-            exchange,
-            "distributed_sampler",
-            f"expected an Exchange over all {dist.get_world_size()} ranks, got one over"
-            f" {exchange.size}, so it's unclear whether the other ranks need the same samples or"
-            " different ones",
-            "Pass an Exchange over all ranks, e.g. Exchange.from_device_mesh(mesh) with the full"
-            " mesh, and set replicate= to the axes whose ranks share a sample, or to () if none"
-            " do.",
-        )
+    check_whole_job(exchange, "distributed_sampler")
     if not hasattr(dataset, "__len__"):
         raise rank_error(
             exchange,
@@ -111,6 +97,25 @@ def distributed_sampler(
         seed=seed,
         drop_last=drop_last,
     )
+
+
+def check_whole_job(exchange: Exchange, operation: str) -> None:
+    """Raise an error if an Exchange only covers some of the job's ranks."""
+    context = exchange._adapter.context()
+    # With simulate() or alone=True, there's no process group and the Exchange covers the entire
+    # job.
+    if context.group is not None and context.size < dist.get_world_size():
+        # We can't tell whether the remaining ranks are data, tensor or pipeline parallel.
+        raise rank_error(
+            exchange,
+            operation,
+            f"expected an Exchange over all {dist.get_world_size()} ranks, got one over"
+            f" {exchange.size}, so it's unclear whether the other ranks need the same samples or"
+            " different ones",
+            "Pass an Exchange over all ranks, e.g. Exchange.from_device_mesh(mesh) with the full"
+            " mesh, and set replicate= to the axes whose ranks share a sample, or to () if none"
+            " do.",
+        )
 
 
 def find_replicas(exchange: Exchange, replicate: Axis | Sequence[Axis], operation: str) -> Group:
