@@ -3,6 +3,9 @@
 ``Ring`` and ``Mesh`` arrange ranks on a grid, ``Graph`` connects them with arbitrary directed
 edges, and ``Schedule`` provides a different graph at each step. None of them depend on PyTorch.
 
+To describe a ring or a mesh without a world size, write ``Ring()`` or ``Mesh((-1, 2))``. An
+Exchange infers every -1 from the size of its group, and ``exchange.topology`` is the result.
+
 Here, a rank is a position in the topology, which may differ from the global rank. The right
 neighbor is rank + 1, and a positive offset along an axis moves toward higher coordinates.
 

@@ -7,9 +7,9 @@ import operator
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence, Set
-from dataclasses import dataclass, field
+from dataclasses import FrozenInstanceError
 from math import inf
-from typing import TYPE_CHECKING, Any, SupportsFloat, SupportsIndex, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, SupportsFloat, SupportsIndex, TypeVar
 
 import numpy as np
 
@@ -24,11 +24,14 @@ if TYPE_CHECKING:
 
 Edges = tuple[tuple[int, int], ...]
 Weights = tuple[float, ...]
+# LightningCLI only parses a number if the annotation includes the built-in type.
+Integer = int | SupportsIndex
+Real = float | SupportsFloat
 T = TypeVar("T")
 WEIGHT_TOLERANCE = 1e-9  # The tolerance for weights that must sum to 1.
 
 
-@dataclass(frozen=True, slots=True)
+# Not a dataclass: OmegaConf, Lightning's loggers and LightningCLI take those apart field by field.
 class Topology(ABC):
     """Describes a set of ranks and which of them are neighbors.
 
@@ -40,6 +43,10 @@ class Topology(ABC):
     """
 
     size: int
+    _legacy_state: ClassVar[tuple[str, ...]]  # The attributes that older pickles store as a list.
+
+    def __init__(self, size: int) -> None:
+        object.__setattr__(self, "size", size)
 
     @abstractmethod
     def to_graph(self) -> Graph:
@@ -142,6 +149,28 @@ class Topology(ABC):
         kind = type(self).__name__
         return check_int(kind, "rank", rank, low=0, high=self.size - 1, hint=hint)
 
+    def _key(self) -> tuple[object, ...]:
+        """Return the values that define the topology."""
+        return (self.size,)
+
+    def __eq__(self, other: object) -> bool:
+        return type(other) is type(self) and self._key() == other._key()
+
+    def __hash__(self) -> int:
+        return hash(self._key())
+
+    def __setstate__(self, state: dict[str, object] | list[object]) -> None:
+        if isinstance(state, list):
+            state = dict(zip(self._legacy_state, state, strict=True))
+        vars(self).update(state)
+
+    if not TYPE_CHECKING:  # Otherwise, type checkers would allow assigning to any attribute.
+
+        def __setattr__(self, name, _value=None):
+            raise FrozenInstanceError(f"cannot change {name!r}, because topologies are immutable")
+
+        __delattr__ = __setattr__
+
 
 def check_int(
     operation: str,
@@ -189,7 +218,6 @@ def _columns_sum_to_one(matrix: NDArray[np.float64]) -> bool:
     return _rows_sum_to_one(matrix.T)
 
 
-@dataclass(frozen=True, slots=True, init=False, repr=False)
 class Graph(Topology):
     """A topology defined by a list of directed edges.
 
@@ -227,14 +255,15 @@ class Graph(Topology):
     edges: Edges
     weights: Weights | None
     self_weights: Weights | None
-    _short_repr: str = field(compare=False)  # For example "Graph.complete(4)"; empty if unnamed.
+    _short_repr = ""  # For example "Graph.complete(4)"; empty if unnamed.
+    _legacy_state = ("size", "edges", "weights", "self_weights", "_short_repr")
 
     def __init__(
         self,
-        size: SupportsIndex,
-        edges: Sequence[tuple[SupportsIndex, SupportsIndex]],
-        weights: Sequence[SupportsFloat] | None = None,
-        self_weights: Sequence[SupportsFloat] | None = None,
+        size: Integer,
+        edges: Sequence[tuple[Integer, Integer]],
+        weights: Sequence[Real] | None = None,
+        self_weights: Sequence[Real] | None = None,
     ) -> None:
         size = check_int("Graph", "size", size, low=1)
         pairs = _check_edges(edges, size)
@@ -262,17 +291,16 @@ class Graph(Topology):
             if self_weights is None:
                 self_weights = _default_self_weights(size, edges, weights)
             self_weights = tuple(self_weights)
-        # The dataclass is frozen, so normal assignment would raise an error.
+        # Topologies are immutable, so normal assignment would raise an error.
         object.__setattr__(self, "size", size)
         object.__setattr__(self, "edges", edges)
         object.__setattr__(self, "weights", weights)
         object.__setattr__(self, "self_weights", self_weights)
-        object.__setattr__(self, "_short_repr", "")
 
     # ---- standard graphs -------------------------------------------------------------------------
 
     @staticmethod
-    def exponential(size: SupportsIndex) -> Graph:
+    def exponential(size: Integer) -> Graph:
         """Return a uniformly weighted graph with edges from each rank to ``rank + 2**k``.
 
         Its spectral gap is ``2 / (1 + ceil(log2(size)))`` for even sizes.
@@ -284,7 +312,7 @@ class Graph(Topology):
         return _circulant(size, hops, name=f"Graph.exponential({size})")
 
     @staticmethod
-    def complete(size: SupportsIndex) -> Graph:
+    def complete(size: Integer) -> Graph:
         """Return a fully connected graph, on which one averaging step computes the exact mean."""
         size = check_int("Graph.complete", "size", size, low=1)
         hops = range(1, size)
@@ -410,6 +438,9 @@ class Graph(Topology):
             larger_degree = max(degrees[source], degrees[destination])
             weights.append(1 / (1 + larger_degree))
         return make_graph(self.size, self.edges, weights)
+
+    def _key(self) -> tuple[object, ...]:
+        return self.size, self.edges, self.weights, self.self_weights
 
     def __hash__(self) -> int:
         # Graphs are used as cache keys and can have thousands of edges, so only hash the first few.

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NoReturn, SupportsIndex
 
 import numpy as np
@@ -11,6 +10,7 @@ import numpy as np
 from ..errors import TopologyError
 from .graph import (
     Graph,
+    Integer,
     Topology,
     check_int,
     check_sequence,
@@ -23,7 +23,6 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
 
 
-@dataclass(frozen=True, slots=True, repr=False)
 class Schedule(Topology):
     """A time-varying topology: ``schedule[step]`` is a :class:`Graph`.
 
@@ -39,15 +38,18 @@ class Schedule(Topology):
     """
 
     graphs: tuple[Graph, ...]  # One graph for each step in a period.
-    _short_repr: str = field(default="", init=False, compare=False)
+    _short_repr = ""
+    _legacy_state = ("size", "graphs", "_short_repr")
 
     __iter__ = None  # Otherwise, iteration would call __getitem__ forever.
 
-    def __post_init__(self) -> None:
-        if not self.graphs:
+    def __init__(self, size: int, graphs: Sequence[Graph]) -> None:
+        if not graphs:
             raise TopologyError(
                 "Schedule: expected at least one graph. Use Schedule.cycle(graphs)."
             )
+        super().__init__(size)
+        object.__setattr__(self, "graphs", tuple(graphs))
 
     @staticmethod
     def cycle(topologies: Sequence[Topology]) -> Schedule:
@@ -71,10 +73,10 @@ class Schedule(Topology):
             raise TopologyError(
                 f"Schedule.cycle: all topologies must have the same size, got sizes {sizes}"
             )
-        return Schedule(size=sizes[0], graphs=tuple(graphs))
+        return Schedule(size=sizes[0], graphs=graphs)
 
     @staticmethod
-    def one_peer_exponential(size: SupportsIndex) -> Schedule:
+    def one_peer_exponential(size: Integer) -> Schedule:
         """Return a schedule where each rank sends to rank + 1, then rank + 2, rank + 4 and so on.
 
         Each rank averages its own value with the one it receives. If ``size`` is a power of two,
@@ -90,7 +92,7 @@ class Schedule(Topology):
             graphs.append(make_graph(size, edges, weights=halves, self_weights=halves))
         if size == 1:  # A single rank has no peers, but a schedule needs at least one step.
             graphs.append(Graph(size, edges=(), weights=()))
-        schedule = Schedule(size, graphs=tuple(graphs))
+        schedule = Schedule(size, graphs)
         object.__setattr__(schedule, "_short_repr", f"Schedule.one_peer_exponential({size})")
         return schedule
 
@@ -124,6 +126,9 @@ class Schedule(Topology):
 
     def _graphs_to_plot(self) -> list[Graph]:
         return list(self.graphs)
+
+    def _key(self) -> tuple[object, ...]:
+        return self.graphs
 
     def __hash__(self) -> int:
         # Schedules can be long and are used as cache keys on every step, so only hash one graph.

@@ -175,22 +175,30 @@ HINTS["fewer_evaluation_batches"] = Hint(
 )
 
 
-def shift_along_line(ring: Exchange, x: Tensor, line: Ring | Callable[[int], Ring]) -> Tensor:
+def shift_along_line(ring: Exchange, x: Tensor, line: Ring | Mesh) -> Tensor:
     return Exchange(line, ring._adapter).shift(x)
 
 
 HINTS["topology_of_another_size"] = Hint(
     mistake=lambda ring, x: shift_along_line(ring, x, Ring(4, periodic=False)),
-    words="pass Exchange a function that builds this topology for a given size",
-    fixed=lambda ring, x: shift_along_line(ring, x, lambda size: Ring(size, periodic=False)),
+    words="omit the ring's size, as in Ring(), and keep its other options",
+    fixed=lambda ring, x: shift_along_line(ring, x, Ring(periodic=False)),
     single_process=lambda batches: [torch.zeros_like(batches[0]), batches[0], batches[1]],
     batch_sizes=EVEN,
 )
 
-HINTS["ring_of_another_size"] = Hint(
-    mistake=lambda ring, x: shift_along_line(ring, x, Ring(4)),
-    words="To fit any group, use Exchange(Ring, adapter)",
-    fixed=lambda ring, x: shift_along_line(ring, x, Ring),
+HINTS["graph_of_another_size"] = Hint(
+    mistake=lambda ring, x: Exchange(Graph.complete(4), ring._adapter).neighbor_all_reduce(x),
+    words="pass Exchange a function that builds this topology for a given size",
+    fixed=lambda ring, x: Exchange(Graph.complete, ring._adapter).neighbor_all_reduce(x),
+    single_process=lambda batches: [torch.stack(list(batches)).mean(0)] * 3,
+    batch_sizes=EVEN,
+)
+
+HINTS["mesh_of_another_size"] = Hint(
+    mistake=lambda ring, x: shift_along_line(ring, x, Mesh((4,), periodic=True)),
+    words="To fit any group, replace an axis's size with -1",
+    fixed=lambda ring, x: shift_along_line(ring, x, Mesh((-1,), periodic=True)),
     single_process=lambda batches: [batches[rank - 1] for rank in range(3)],
     batch_sizes=EVEN,
 )
