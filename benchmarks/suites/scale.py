@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Callable
-from functools import partial
 from textwrap import fill
 
 import torch
@@ -39,7 +38,7 @@ GROWING: dict[str, Call] = {
 
 def traffic(operation: str, size: int, rows: int = 32) -> Traffic:
     """Return the maximum traffic of any rank, for a float32 input of shape ``(rows, 32)``."""
-    topology = partial(Mesh.balanced, shape=(-1, -1), axes=("y", "x"), periodic=True)
+    topology = Mesh((-1, -1), axes=("y", "x"), periodic=True)
 
     def program(adapter: Adapter) -> None:
         exchange = Exchange(topology if "2-D" in operation else Ring, adapter)
