@@ -14,7 +14,10 @@ import copyreg
 from collections.abc import Callable
 from functools import partial, update_wrapper
 from importlib import import_module
+from pickle import UnpicklingError
 from typing import Any, TypeVar, cast
+
+import torch
 
 from ..errors import CheckpointError
 
@@ -22,6 +25,16 @@ T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., object])
 
 _factories: dict[str, Callable[..., object]] = {}
+# The only names that load with weights_only=True. They store an adapter's arguments, and building
+# them has no side effects. Most other factories patch the objects that they're given.
+_SAFE_NAMES = (
+    "adapters.references",
+    "default_group",
+    "group_adapter",
+    "group_choice",
+    "job",
+    "lost_group",
+)
 
 
 def restore_pickled(name: str, /, *arguments: object) -> object:
@@ -48,6 +61,16 @@ def restore_pickled(name: str, /, *arguments: object) -> object:
 
 
 restore_pickled.__module__ = "collectives"  # Pickles must use the public path.
+
+
+def _restore_untrusted(name: str, /, *arguments: object) -> object:
+    """Replace :func:`restore_pickled` when a file is loaded with ``weights_only=True``."""
+    if name not in _SAFE_NAMES:
+        raise UnpicklingError(f"torch-collectives only restores {name!r} with weights_only=False")
+    return _factories[name](*arguments)
+
+
+torch.serialization.add_safe_globals([(_restore_untrusted, "collectives.restore_pickled")])
 
 
 def pickled_class(name: str) -> Callable[[type[T]], type[T]]:

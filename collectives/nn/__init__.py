@@ -1,5 +1,7 @@
 """Distributed attention, scans, losses and shards that match their single-process equivalents."""
 
+import torch
+
 from .attention import ring_attention, zigzag
 from .gradient_cache import gradient_cache
 from .losses import ClipLoss, SigLipLoss
@@ -17,3 +19,5 @@ __all__ = [
     "scan_states",
     "zigzag",
 ]
+
+torch.serialization.add_safe_globals([ClipLoss, SigLipLoss])  # They may be hyperparameters.

@@ -135,10 +135,11 @@ def test_state_dict_only_loads_into_its_shard(folder: Path) -> None:
 
 @pytest.mark.ranks(2)
 def test_hyperparameters(folder: Path) -> None:
-    checkpoint = load(folder / "hyperparameters.ckpt")
+    checkpoint = torch.load(folder / "hyperparameters.ckpt")
     saved: Any = WithHyperparameters(**checkpoint["hyper_parameters"]).hparams
     assert saved.topologies == TOPOLOGIES
     assert repr(saved.topologies) == repr(TOPOLOGIES)
+    assert set(saved.topologies.values()) == set(TOPOLOGIES.values())
     x = torch.tensor([1.0 + dist.get_rank()])
     adapter = saved.exchange._adapter
     for name, topology in TOPOLOGIES.items():
