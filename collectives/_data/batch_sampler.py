@@ -64,7 +64,7 @@ def global_batch_sampler(
             for plain data parallelism. See :func:`distributed_sampler`.
         shuffle: Whether to shuffle the samples.
         seed: The seed for shuffling, which must be the same on all ranks.
-        drop_last: Whether to drop the last global batch if it has fewer than ``batch_size`` samples.
+        drop_last: Whether to drop the last global batch if it's smaller than ``batch_size``.
         allow_empty: Whether a rank may get no samples, if a global batch has too few to go around.
             Your ``collate_fn`` then gets an empty list.
 
@@ -212,8 +212,8 @@ class GlobalBatchSampler(Sampler[list[int]]):
             raise rank_error(
                 self.sampler.exchange,
                 _NAME,
-                f"a global batch only has {smallest_batch} of the {self.num_replicas} samples that"
-                " it takes to give every replica one",
+                f"the smallest global batch has {smallest_batch} samples for"
+                f" {self.num_replicas} replicas, so some ranks would get none",
                 "Pass allow_empty=True, and have your collate_fn and model handle an empty batch."
                 f" {see_docs('howto/resuming.md#fewer-samples-than-ranks')}",
             )

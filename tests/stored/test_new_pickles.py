@@ -42,9 +42,9 @@ from tests.support.reference import documented_objects
 # Users' files contain these names, so never remove or change one.
 PERMANENT_NAMES = """
     after_forward after_state_dict before_ddp_forward before_forward before_load_state_dict
-    context_only_adapter default_group early_read_check exchange_history group_adapter group_choice
-    initial_values job lost_group names_and_patterns override rank_local_parameters rank_local_state
-    selection unscale weights_state
+    context_only_adapter default_group early_read_check exchange_history global_batch_sampler
+    group_adapter group_choice initial_values job lost_group names_and_patterns override
+    rank_local_parameters rank_local_state sample_order selection unscale weights_state
     adapters.back_reference adapters.configure_callbacks adapters.references adapters.start_run
     parallel.checkpoint parallel.conversion parallel.embedding_hooks parallel.fused_forward
     parallel.identity parallel.layer_forward parallel.method parallel.metric_sync_fn

@@ -27,6 +27,10 @@ MixedPrecision: Any = (
 needs_model_parallel = pytest.mark.skipif(
     not HAS_MODEL_PARALLEL, reason="this Lightning version doesn't have ModelParallelStrategy"
 )
+needs_exact_resume = pytest.mark.skipif(
+    TorchVersion(lightning.__version__) < "2.5",
+    reason="this Lightning version doesn't resume exactly in the middle of an epoch",
+)
 needs_weight_averaging = pytest.mark.skipif(
     not HAS_WEIGHT_AVERAGING, reason="this Lightning version doesn't have WeightAveraging"
 )

@@ -1,0 +1,396 @@
+"""``global_batch_sampler`` yields the same global batches on any number of ranks."""
+
+from __future__ import annotations
+
+import copy
+import itertools
+import pickle
+import tracemalloc
+from collections import Counter
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from lightning.pytorch import LightningModule
+from torch import Tensor
+from torch.utils.data import ChainDataset, DataLoader
+
+from adapters._lightning.trainer_state import is_plain_loader
+from adapters.fabric import FabricAdapter, RankLocalStrategy
+from adapters.lightning import LightningAdapter
+from adapters.raw_ddp import RawDDPAdapter
+from collectives import (
+    Adapter,
+    Exchange,
+    Mesh,
+    Ring,
+    even_steps,
+    gather_samples,
+    global_batch_sampler,
+    rank_local,
+)
+from collectives._data.permutation import Permutation
+from collectives.errors import ArgumentError, CheckpointError, ExchangeMismatch
+from collectives.nn import ClipLoss
+from collectives.parallel.distribute import _replica_of
+from collectives.testing import simulate
+from tests.support.docs import advises
+from tests.support.lightning_runners import make_runtime
+
+StatefulDataLoader = pytest.importorskip("torchdata.stateful_dataloader").StatefulDataLoader
+
+pytestmark = pytest.mark.filterwarnings("ignore:'set_vital' is deprecated")  # torchdata calls it.
+
+
+def make_sampler(length: int = 11, exchange: Exchange | None = None, **options: Any) -> Any:
+    exchange = exchange or Exchange(Ring, RawDDPAdapter(alone=True))
+    options = {"batch_size": 4, "replicate": (), **options}
+    return global_batch_sampler(range(length), exchange, **options)
+
+
+def make_loader(length: int = 11, exchange: Exchange | None = None, **options: Any) -> Any:
+    sampler = make_sampler(length, exchange, **options)
+    return StatefulDataLoader(range(length), batch_sampler=sampler, collate_fn=list)
+
+
+def join(batches_by_rank: Any) -> list[list[int]]:
+    return [list(itertools.chain(*step)) for step in zip(*batches_by_rank, strict=True)]
+
+
+# ---- the order -----------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("length", [1, 2, 3, 7, 64, 65, 1000, 2**17 + 1])
+def test_permutation_has_every_index_once(length: int) -> None:
+    indices = Permutation(length, seed=0, epoch=0)[np.arange(length)]
+    assert np.array_equal(np.sort(indices), np.arange(length))
+
+
+def test_order_never_changes() -> None:
+    """Checkpoints only store a position in this order."""
+    assert list(make_sampler()) == [[3, 2, 6, 7], [8, 4, 5, 9], [1, 0, 10]]
+    assert Permutation(10**10 + 1, seed=-5, epoch=3)[np.array([0, 10**10])].tolist() == [
+        8086776170,
+        1537996908,
+    ]
+
+
+def test_all_orders_of_a_tiny_dataset_are_equally_likely() -> None:
+    orders = Counter(tuple(Permutation(4, 0, epoch)[np.arange(4)]) for epoch in range(2400))
+    assert len(orders) == 24
+    assert sum((count - 100) ** 2 / 100 for count in orders.values()) < 50  # p = 0.001
+
+
+def test_neighbors_end_up_far_apart() -> None:
+    """A dataset that's sorted by class must give well-mixed batches."""
+    indices = Permutation(10**6, 0, 0)[np.arange(10**5)]
+    for labels in (indices // 10**5, indices % 10):
+        pairs = np.bincount(10 * labels[:-1] + labels[1:], minlength=100)
+        assert ((pairs - 1000) ** 2 / 1000).sum() < 150  # p = 0.001
+
+
+def test_huge_dataset_needs_little_memory() -> None:
+    sampler = make_sampler(10**9, batch_size=1024)
+    tracemalloc.start()
+    batch = next(iter(sampler))
+    _, peak = tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+    assert len(set(batch)) == 1024
+    assert peak < 20e6
+
+
+# ---- batches -------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("options", [{}, {"drop_last": True}, {"shuffle": False}], ids=str)
+@pytest.mark.parametrize(("length", "batch_size"), [(0, 4), (3, 4), (12, 4), (13, 6), (40_001, 7)])
+def test_global_batches_match_a_single_process(
+    length: int, batch_size: int, options: dict[str, Any]
+) -> None:
+    def program(adapter: Adapter) -> list[list[int]]:
+        ring = Exchange(Ring, adapter)
+        sampler = make_sampler(length, ring, batch_size=batch_size, allow_empty=True, **options)
+        batches = list(sampler)
+        assert len(batches) == len(sampler)
+        return batches
+
+    order = np.arange(length)
+    if options.get("shuffle", True):
+        order = Permutation(length, 0, 0)[order]
+    drop_last = options.get("drop_last", False)
+    expected = list(torch.utils.data.BatchSampler(order.tolist(), batch_size, drop_last))
+    for size in (1, 2, 3, 5):
+        by_rank = simulate(size, program)
+        assert join(by_rank) == expected
+        for step in zip(*by_rank, strict=True):
+            assert max(map(len, step)) - min(map(len, step)) <= 1
+
+
+def test_perfect_retriever_scores_zero_on_seven_samples() -> None:
+    def program(adapter: Adapter) -> float:
+        (batch,) = make_sampler(7, Exchange(Ring, adapter), batch_size=9)
+        features = torch.eye(7)[batch]
+        return float(ClipLoss()(features, features, 100.0))
+
+    assert simulate(3, program) == pytest.approx([0] * 3)
+
+
+def test_replicated_axis() -> None:
+    def program(adapter: Adapter) -> Any:
+        exchange = Exchange(Mesh((3, 2), axes=("data", "tile")), adapter)
+        sampler = make_sampler(exchange=exchange, replicate="tile")
+        assert (sampler.rank, sampler.num_replicas) == (exchange.rank // 2, 3)
+        assert _replica_of(sampler, exchange.rank) == sampler.rank
+        return list(sampler)
+
+    by_rank = simulate(6, program)
+    assert by_rank[0::2] == by_rank[1::2]
+    assert join(by_rank[0::2]) == list(make_sampler())
+
+
+@pytest.mark.parametrize(("length", "batch_size", "smallest"), [(10, 4, 2), (8, 2, 2), (1, 4, 1)])
+def test_empty_batch_is_rejected_before_the_first_step(
+    length: int, batch_size: int, smallest: int
+) -> None:
+    def program(adapter: Adapter) -> None:
+        sampler = make_sampler(length, Exchange(Ring, adapter), batch_size=batch_size)
+        problem = f"the smallest global batch has {smallest} samples for 3 replicas"
+        with pytest.raises(ArgumentError, match=problem, check=advises("allow_empty=True")):
+            next(iter(sampler))
+
+    simulate(3, program)
+
+
+def test_dropped_batch_may_be_small() -> None:
+    def program(adapter: Adapter) -> Any:
+        return list(make_sampler(9, Exchange(Ring, adapter), drop_last=True))
+
+    assert join(simulate(3, program)) == list(make_sampler(9))[:2]
+
+
+def test_invalid_arguments() -> None:
+    ring = Exchange(Ring, RawDDPAdapter(alone=True))
+    invalid: Any
+    for invalid in (0, 2.0, None, "4"):
+        with pytest.raises(ArgumentError, match="batch_size must be a positive int"):
+            make_sampler(batch_size=invalid)
+    for invalid in (iter([1]), ChainDataset([])):
+        with pytest.raises(ArgumentError, match="expected a map-style dataset"):
+            global_batch_sampler(invalid, ring, batch_size=1, replicate=())
+    with pytest.raises(ArgumentError, match="expected an Exchange, got 4"):
+        global_batch_sampler([1], 4, batch_size=1, replicate=())  # type: ignore[arg-type]
+    with pytest.raises(ArgumentError, match="replicate= is required"):
+        list(make_sampler(replicate=None))
+
+
+@pytest.mark.ranks(2)
+def test_subgroup_is_rejected(rank: int) -> None:
+    groups = [torch.distributed.new_group([other]) for other in range(2)]
+    sampler = make_sampler(exchange=Exchange(Ring, RawDDPAdapter(groups[rank])))
+    with pytest.raises(ArgumentError, match="an Exchange over all 2 ranks"):
+        list(sampler)
+
+
+# ---- epochs and resuming -------------------------------------------------------------------------
+
+
+def test_every_complete_pass_reshuffles() -> None:
+    sampler = make_sampler()
+    next(iter(sampler))  # Looking at a batch doesn't end the epoch.
+    epochs = [list(sampler) for _ in range(3)]
+    assert len({str(epoch) for epoch in [*epochs, list(make_sampler(seed=1))]}) == 4
+    for epoch in (2, 0, 1):
+        sampler.set_epoch(epoch)
+        assert list(sampler) == list(sampler) == epochs[epoch]
+
+
+@pytest.mark.parametrize("sets_epoch", [False, True])
+def test_resuming_from_every_step(sets_epoch: bool) -> None:
+    def train(loader: Any, first_epoch: int) -> Any:
+        for epoch in range(first_epoch, 3):
+            if sets_epoch:
+                loader.batch_sampler.set_epoch(epoch)
+            for batch in loader:
+                yield [batch], epoch, copy.deepcopy(loader.state_dict())
+            yield [], epoch + 1, copy.deepcopy(loader.state_dict())
+
+    history = list(train(make_loader(), 0))
+    for done, (_, epoch, state) in enumerate(history, 1):
+        loader = make_loader()
+        loader.load_state_dict(state)
+        rest = [batch for batches, *_ in train(loader, epoch) for batch in batches]
+        assert rest == [batch for batches, *_ in history[done:] for batch in batches]
+
+
+def state_after(steps: int, loader: Any) -> Any:
+    list(itertools.islice(loader, steps))
+    return loader.state_dict()
+
+
+@pytest.mark.parametrize("size", [2, 4])
+def test_resuming_on_other_ranks(size: int) -> None:
+    def stop(adapter: Adapter) -> Any:
+        return state_after(2, make_loader(48, Exchange(Ring, adapter), batch_size=12))
+
+    def resume(adapter: Adapter, state: Any) -> Any:
+        ring = Exchange(Ring, adapter)
+        loader = even_steps(make_loader(48, ring, batch_size=12), ring)
+        loader.load_state_dict(state)
+        return list(loader)
+
+    state = simulate(3, stop)[0]
+    assert join(simulate(size, resume, state)) == list(make_sampler(48, batch_size=12))[2:]
+
+
+def test_set_epoch_wins_over_the_saved_position() -> None:
+    """A loop that breaks out of an epoch saves a position that it doesn't want to continue."""
+    loader = make_loader()
+    loader.load_state_dict(state_after(1, make_loader()))
+    loader.batch_sampler.set_epoch(1)
+    sampler = make_sampler()
+    sampler.set_epoch(1)
+    assert list(loader) == list(sampler)
+
+
+@pytest.mark.parametrize(
+    "change", [{"length": 12}, {"batch_size": 2}, {"seed": 1}, {"shuffle": False}], ids=str
+)
+def test_options_can_only_change_between_epochs(change: dict[str, Any]) -> None:
+    loader = make_loader(**change)
+    loader.load_state_dict(state_after(2, make_loader()))
+    with pytest.raises(CheckpointError, match=r"saved with .*'batch_size': 4.*Finish the epoch"):
+        iter(loader)
+
+    loader.load_state_dict(state_after(3, make_loader()))
+    assert list(loader) == []
+    expected = make_sampler(**change)
+    expected.set_epoch(1)
+    assert list(loader) == list(expected)
+
+
+def test_position_from_another_sampler() -> None:
+    loader = make_loader()
+    loader.load_state_dict(state_after(1, StatefulDataLoader(range(11), 4)))
+    with pytest.raises(CheckpointError, match="saved with another sampler"):
+        iter(loader)
+
+
+def test_saved_position_keeps_loading() -> None:
+    options = {"num_samples": 11, "batch_size": 4, "shuffle": True, "seed": 0}
+    batches = iter(make_sampler())
+    batches.load_state_dict(
+        {"global_batch_sampler": options, "epoch": 0, "step": 1, "num_steps": 3}
+    )
+    assert list(batches) == list(make_sampler())[1:]
+
+
+def test_copies_keep_the_options_and_the_epoch() -> None:
+    sampler = make_sampler(seed=3, drop_last=True)
+    list(sampler)
+    copies = [copy.deepcopy(sampler), pickle.loads(pickle.dumps(sampler))]
+    assert list(map(list, copies)) == [list(sampler)] * 2
+
+
+# ---- frameworks ----------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("mesh", [Ring, Mesh((2, 2))], ids=["ring", "mesh"])
+@pytest.mark.parametrize("shuffle", [False, True])
+def test_gather_samples(mesh: Any, shuffle: bool) -> None:
+    def program(adapter: Adapter) -> None:
+        exchange = Exchange(mesh, adapter)
+        replicate = exchange.topology.axes[1:]
+        sampler = make_sampler(9, exchange, shuffle=shuffle, replicate=replicate, allow_empty=True)
+        data: Any = range(9)
+        loader = DataLoader(data, batch_sampler=sampler, collate_fn=torch.LongTensor)
+        assert gather_samples(list(loader), exchange, loader=loader).tolist() == list(data)
+        if shuffle:
+            with pytest.raises(ArgumentError, match="Use shuffle=False"):
+                gather_samples(list(loader), exchange, loader=loader)
+
+    simulate(4, program)
+
+
+class Recorder(LightningModule):
+    def __init__(self) -> None:
+        super().__init__()
+        self.weight = torch.nn.Parameter(torch.ones(()))
+        self.ring = Exchange(Ring, LightningAdapter(self))
+        self.batches: list[list[int]] = []
+
+    def training_step(self, batch: Tensor) -> Tensor:
+        self.batches.append(self.ring.all_gather(batch).tolist())
+        return self.weight.square()
+
+    def on_validation_epoch_start(self) -> None:
+        self.outputs: list[Tensor] = []
+
+    def validation_step(self, batch: Tensor) -> None:
+        self.outputs.append(batch)
+
+    def on_validation_epoch_end(self) -> None:
+        ids = gather_samples(self.outputs, self.ring, loader=self.trainer.val_dataloaders)
+        assert ids.tolist() == list(range(11))
+
+    def predict_step(self, batch: Tensor) -> Tensor:
+        return batch
+
+    def configure_optimizers(self) -> Any:
+        return torch.optim.SGD(self.parameters(), lr=0.1)
+
+
+@pytest.mark.filterwarnings("ignore::UserWarning")  # Lightning advises on workers.
+@pytest.mark.sample("ranks=3")
+@pytest.mark.ranks(1, 3)
+def test_trainer_keeps_the_sampler() -> None:
+    module = Recorder()
+    data: Any = range(11)
+
+    def make(**options: Any) -> Any:
+        return DataLoader(data, batch_sampler=make_sampler(11, module.ring, **options))
+
+    trainer = make_runtime("Trainer", use_distributed_sampler=True)
+    trainer.fit(module, make(), make())
+    expected = make_sampler()
+    assert module.batches == [*expected, *expected]
+    assert is_plain_loader(trainer.train_dataloader)
+
+    outputs = trainer.predict(module, make(drop_last=True))  # Prediction overrides drop_last.
+    ids = gather_samples(outputs, module.ring, loader=trainer.predict_dataloaders)
+    assert ids.tolist() == list(data)
+
+
+@pytest.mark.ranks(3)
+def test_fabric_keeps_the_sampler_and_counts_passes_that_end_early() -> None:
+    fabric = make_runtime("Fabric")
+    fabric.launch()
+    ring = Exchange(Ring, FabricAdapter(fabric))
+    data: Any = range(11)
+    loader = fabric.setup_dataloaders(DataLoader(data, batch_sampler=make_sampler(11, ring)))
+    expected = make_sampler()
+    for _ in range(3):
+        assert ring.all_gather(next(iter(loader))).tolist() == next(iter(list(expected)))
+
+
+@pytest.mark.ranks(2)
+def test_fabric_checks_the_sampler_against_rank_local() -> None:
+    fabric = make_runtime("Fabric", strategy=RankLocalStrategy())
+    fabric.launch()
+    ring = Exchange(Ring, FabricAdapter(fabric))
+    rank_local(torch.nn.Sequential(torch.nn.Linear(1, 1)), ["0"], ring, samples="same")
+    data: Any = range(11)
+    fabric.setup_dataloaders(
+        DataLoader(data, batch_sampler=make_sampler(11, ring, replicate="ring"))
+    )
+    with pytest.raises(ExchangeMismatch, match="gives each rank different samples"):
+        fabric.setup_dataloaders(DataLoader(data, batch_sampler=make_sampler(11, ring)))
+
+
+@pytest.mark.slow
+def test_accelerate_cannot_shard_it_again() -> None:
+    prepare = pytest.importorskip("accelerate.data_loader").prepare_data_loader
+    data: Any = range(11)
+    loader = DataLoader(data, batch_sampler=make_sampler())
+    with pytest.raises(ArgumentError, match="Accelerate would shard these batches a second time"):
+        list(prepare(loader, num_processes=2, process_index=0))

@@ -1,0 +1,279 @@
+"""A job that stops and resumes on another number of ranks ends like one uninterrupted process."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from collections import Counter
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from lightning.pytorch import Callback, LightningDataModule, LightningModule, Trainer
+from torch import Tensor
+from torch.optim.lr_scheduler import StepLR
+from torch.utils.data import DataLoader
+
+from adapters.lightning import LightningAdapter, RankLocalStrategy
+from collectives import Exchange, Ring, global_batch_sampler
+from collectives.errors import ContextError
+from tests.support.docs import ROOT, table
+from tests.support.releases import needs_exact_resume
+from tests.support.resume_job import (
+    RUNTIMES,
+    Job,
+    PlainRetriever,
+    Result,
+    Retriever,
+    StatefulDataLoader,
+    Towers,
+    plain_loss,
+    read_result,
+    run,
+    single_process,
+    under_trainer,
+)
+from tests.support.systems import needs_fork
+
+pytestmark = [needs_exact_resume, pytest.mark.filterwarnings("ignore::UserWarning")]
+
+JOBS = {
+    "mid-epoch": Job(),
+    "workers": Job(workers=2),
+    "accumulation": Job(accumulate=2, stop=3),
+    "replicated": Job(copies=2),
+    "last-batch": Job(stop=8),
+    "last-batch-workers": Job(stop=8, workers=1),
+    "one-sample-left": Job(num_samples=91),
+}
+
+
+def check_results(job: Job, first: Result, rest: Result) -> None:
+    expected = single_process(job)
+    assert len(first.batches) == job.stop * job.accumulate
+    assert first.batches + rest.batches == expected.seen
+    torch.testing.assert_close(rest.weights, expected.weights(), rtol=0, atol=1e-12)
+
+
+@needs_fork
+@pytest.mark.slow
+@pytest.mark.parametrize("name", JOBS)
+@pytest.mark.parametrize("runtime", RUNTIMES)
+@pytest.mark.ranks(1, backend=None, timeout=120)
+def test_resuming_on_other_ranks(runtime: str, name: str, tmp_path: Path) -> None:
+    job = JOBS[name]
+    first_size, *sizes = (3, 2, 5) if job.copies == 1 else (4, 2, 6)
+    first = run(RUNTIMES[runtime], job, first_size, tmp_path)
+    for size in sizes:
+        check_results(job, first, run(RUNTIMES[runtime], job, size, tmp_path))
+
+
+@needs_fork
+@pytest.mark.slow
+@pytest.mark.ranks(1, backend=None, timeout=120)
+def test_resuming_under_rank_local_strategy(tmp_path: Path) -> None:
+    """The workers' seeds differ across ranks, so the checkpoint has a loader state for each."""
+    job = Job(workers=1)
+    train = partial(under_trainer, strategy=RankLocalStrategy())
+    first = run(train, job, 3, tmp_path)
+    for size in (3, 2):
+        check_results(job, first, run(train, job, size, tmp_path))
+
+
+@needs_fork
+@pytest.mark.slow
+def test_resuming_under_torchrun(tmp_path: Path) -> None:
+    results = []
+    for size in (3, 2, 5):
+        launcher = ["-m", "torch.distributed.run", "--standalone", "--local-addr", "127.0.0.1"]
+        job = [
+            "--nproc-per-node",
+            str(size),
+            "-m",
+            "tests.support.resume_job",
+            "DDP",
+            str(tmp_path),
+        ]
+        subprocess.run([sys.executable, *launcher, *job], cwd=ROOT, check=True, timeout=200)
+        results.append(read_result(Job(), size, tmp_path))
+    for rest in results[1:]:
+        check_results(Job(), results[0], rest)
+
+
+@needs_fork
+@pytest.mark.slow
+@pytest.mark.ranks(1, backend=None, timeout=120)
+def test_comparison_with_lightning(tmp_path: Path) -> None:
+    measured = []
+    for module_type in (Retriever, PlainRetriever):
+        train = partial(under_trainer, module_type=module_type)
+        folders = [tmp_path / module_type.__name__ / name for name in ("whole", "stopped")]
+        for folder in folders:
+            folder.mkdir(parents=True)
+        whole = run(train, Job(stop=12), 1, folders[0])
+        first = run(train, Job(), 3, folders[1])
+        rest = run(train, Job(), 2, folders[1])
+        expected = Counter(i for batch in whole.batches for i in batch)
+        actual = Counter(i for batch in first.batches + rest.batches for i in batch)
+        error = float((rest.weights - whole.weights).abs().max())
+        difference = "Under 1e-12" if error < 1e-12 else f"{error:.2f}"
+        counts = [(actual - expected).total(), (expected - actual).total()]
+        measured.append([*map(str, counts), difference])
+    rows = table("docs/howto/resuming.md", "Compared with Lightning's sampler")
+    assert measured == [cells for _, *cells in rows]
+
+
+# ---- every point at which a Trainer can save, in a single process --------------------------------
+
+
+class Scheduled(Retriever):
+    """Adds validation, and schedulers that would notice a lost or extra step or epoch."""
+
+    def val_dataloader(self) -> Any:
+        return DataLoader(range(1))  # type: ignore[arg-type]
+
+    def validation_step(self, _: Tensor) -> None:
+        pass
+
+    def configure_optimizers(self) -> Any:
+        optimizer = self.towers.optimizer()
+        per_step = {"scheduler": StepLR(optimizer, 1, 0.9), "interval": "step"}
+        return [optimizer], [StepLR(optimizer, 1, 0.5), per_step]
+
+
+class SaveEverywhere(Callback):
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+
+    def save(self, name: str, trainer: Trainer, *_: object) -> None:
+        if trainer.current_epoch == 1:
+            trainer.save_checkpoint(self.folder / f"{name}-{trainer.fit_loop.batch_idx}.ckpt")
+
+    def setup(self, trainer: Trainer, *_: object, **__: object) -> None:
+        hooks = "train_epoch_start before_backward train_batch_end validation_end train_epoch_end"
+        for hook in hooks.split():
+            setattr(self, f"on_{hook}", partial(self.save, hook))
+        loop = trainer.fit_loop.epoch_loop
+        end_batch = loop.on_advance_end
+
+        def save_like_preemption(fetcher: Any) -> None:
+            end_batch(fetcher)
+            self.save("between_batches", trainer)
+
+        loop.on_advance_end = save_like_preemption  # type: ignore[method-assign, assignment]
+
+
+def make_trainer(**options: Any) -> Trainer:
+    quiet = ("logger", "enable_checkpointing", "enable_progress_bar", "enable_model_summary")
+    return Trainer(
+        accelerator="cpu", num_sanity_val_steps=0, **dict.fromkeys(quiet, False), **options
+    )
+
+
+@pytest.mark.sample("max_steps-no-validation-accumulation")
+@pytest.mark.parametrize(
+    "options",
+    [
+        pytest.param({}, id="plain"),
+        pytest.param({"accumulate_grad_batches": 2}, id="accumulation"),
+        pytest.param({"limit_train_batches": 2}, id="limit"),
+        pytest.param({"reload_dataloaders_every_n_epochs": 1}, id="reload"),
+    ],
+)
+@pytest.mark.parametrize("validation", [0, 1], ids=["no-validation", "validation"])
+@pytest.mark.parametrize("limit", [{"max_epochs": 3}, {"max_steps": 7}], ids=lambda x: min(x))
+def test_every_checkpoint_of_a_trainer_resumes_exactly(
+    limit: dict[str, int], validation: int, options: dict[str, int], tmp_path: Path
+) -> None:
+    job = Job(num_samples=11, batch_size=4)
+    options = {**limit, **options, "limit_val_batches": validation}
+    expected = Scheduled(job)
+    make_trainer(callbacks=SaveEverywhere(tmp_path), **options).fit(expected)
+    for steps in (3, 4):
+        trainer = make_trainer(**{**options, "max_steps": steps})
+        trainer.fit(Scheduled(job))
+        trainer.save_checkpoint(tmp_path / f"after_fit-{steps}.ckpt")
+
+    paths = list(tmp_path.iterdir())
+    assert len(paths) >= 9
+    for path in paths:
+        module = Scheduled(job)
+        make_trainer(**options).fit(module, ckpt_path=path)
+        assert module.towers.weights().equal(expected.towers.weights()), path.name
+
+
+class Snapshots(Scheduled):
+    def train_dataloader(self) -> Any:
+        loader = super().train_dataloader()
+        loader.snapshot_every_n_steps = 2
+        return loader
+
+
+@needs_fork
+@pytest.mark.slow
+@pytest.mark.ranks(1, backend=None, timeout=120)
+def test_loader_that_only_takes_some_snapshots(tmp_path: Path) -> None:
+    job = Job(num_samples=11, batch_size=4, workers=1)
+    expected = Snapshots(job)
+    make_trainer(callbacks=SaveEverywhere(tmp_path), max_epochs=3).fit(expected)
+    for path in tmp_path.glob("train_*.ckpt"):
+        module = Snapshots(job)
+        make_trainer(max_epochs=3).fit(module, ckpt_path=path)
+        assert module.towers.weights().equal(expected.towers.weights()), path.name
+
+
+class WithoutAdapter(LightningModule):
+    def __init__(self) -> None:
+        super().__init__()
+        self.towers = Towers()
+
+    def training_step(self, ids: Tensor) -> Tensor:
+        return plain_loss(*self.towers(ids, len(ids)))
+
+    def configure_optimizers(self) -> Any:
+        return self.towers.optimizer()
+
+
+class LateData(LightningDataModule):
+    def make_exchange(self) -> Exchange:
+        return Exchange(Ring, LightningAdapter(self.trainer))  # type: ignore[arg-type]
+
+    def train_dataloader(self) -> Any:
+        sampler = global_batch_sampler(range(11), self.make_exchange(), batch_size=4, replicate=())
+        return StatefulDataLoader(range(11), batch_sampler=sampler)
+
+
+class EarlyData(LateData):
+    def setup(self, stage: str) -> None:  # noqa: ARG002
+        self.exchange = super().make_exchange()
+
+    def make_exchange(self) -> Exchange:
+        return self.exchange
+
+
+def test_adapter_that_is_created_after_loading(tmp_path: Path) -> None:
+    path = tmp_path / "stop.ckpt"
+    trainer = make_trainer(max_steps=4)
+    trainer.fit(WithoutAdapter(), LateData())
+    trainer.save_checkpoint(path)
+    with pytest.raises(ContextError, match=r"before any LightningAdapter.*__init__ or setup\(\)"):
+        make_trainer(max_epochs=3).fit(WithoutAdapter(), LateData(), ckpt_path=path)
+
+    module = WithoutAdapter()
+    make_trainer(max_epochs=3).fit(module, EarlyData(), ckpt_path=path)
+    assert module.towers.weights().equal(single_process(Job(11, 4)).weights())
+
+
+def test_other_loaders_resume_as_in_plain_lightning(tmp_path: Path) -> None:
+    path = tmp_path / "stop.ckpt"
+    trainer = make_trainer(max_steps=4)
+    trainer.fit(WithoutAdapter(), StatefulDataLoader(range(11), 4))
+    trainer.save_checkpoint(path)
+    plain = WithoutAdapter()
+    ours = WithoutAdapter()
+    LightningAdapter(ours)
+    for module in (plain, ours):
+        make_trainer(max_epochs=3).fit(module, StatefulDataLoader(range(11), 4), ckpt_path=path)
+    assert ours.towers.seen == plain.towers.seen
