@@ -55,6 +55,7 @@ class Logits(NamedTuple):
         columns: All ranks' text features followed by their hard negatives, or the slice of them
             that belongs to this tile.
         labels: The labels for the global batch. They correspond to the matrix's leading columns.
+        negative_labels: The labels for all ranks' hard negatives, i.e. for the remaining columns.
         offset: The column in the full matrix that contains the first row's diagonal logit.
         start: The column in the full matrix where this tile starts.
     """
@@ -62,6 +63,7 @@ class Logits(NamedTuple):
     rows: Tensor
     columns: Tensor
     labels: Tensor | None
+    negative_labels: Tensor | None
     offset: int
     start: int = 0
 
@@ -107,6 +109,23 @@ class Logits(NamedTuple):
         num_negatives = len(self.columns) - mask.size(1)
         return pad(mask, (0, num_negatives))
 
+    def mask_false_negatives(self, x: Tensor) -> Tensor:
+        """Mask the logits whose hard negative has the same label as the row. May overwrite ``x``.
+
+        A masked logit is so low that both its exponential and its softplus are exactly zero.
+        """
+        if self.labels is None or self.negative_labels is None:
+            return x
+        # The tile may contain texts, hard negatives or both.
+        num_texts = len(self.slice_columns(self.labels))
+        column_labels = self.slice_columns(torch.cat([self.labels, self.negative_labels]))
+        mask = self.labels.narrow(0, self.offset, len(x))[:, None] == column_labels[num_texts:]
+        lowest = torch.finfo(x.dtype).min  # -inf would produce NaN if an entire row is masked.
+        if _is_transformed():
+            return x.masked_fill(pad(mask, (num_texts, 0)), lowest)
+        x[:, num_texts:].masked_fill_(mask, lowest)
+        return x
+
 
 def _is_transformed() -> bool:
     """Return whether a transform or tracer needs to differentiate without our custom backward."""
@@ -139,8 +158,8 @@ def _backpropagate(
 class SoftmaxSums(NamedTuple):
     """The logit statistics that the softmax loss needs. All sums exclude the diagonal logits.
 
-    The sum of exponentials in a row or column is ``total * exp(maximum)``. The maxima are only
-    there to prevent overflow, so they don't need gradients.
+    The sum of exponentials in a row or column is ``total * exp(maximum)``, not counting false
+    negatives. The maxima are only there to prevent overflow, so they don't need gradients.
 
     Attributes:
         diagonal: The diagonal logits.
@@ -201,7 +220,7 @@ def _sum_softmax_tile(tile: Logits, num_columns: int) -> tuple[SoftmaxSums, Tens
     positives = diagonal.new_empty(0)
     if tile.labels is not None:
         positives = torch.where(tile.other_positives(tile.labels), x, 0).sum(0, dtype=dtype)
-    x = _mask_diagonal(tile, x)
+    x = _mask_for_softmax(tile, x)
     summed_columns = x[:, : max(num_columns - tile.start, 0)]
     row_maxima = _maxima(x, dim=1)
     column_maxima = _maxima(summed_columns, dim=0)
@@ -212,7 +231,8 @@ def _sum_softmax_tile(tile: Logits, num_columns: int) -> tuple[SoftmaxSums, Tens
     return sums, (by_row, by_column)
 
 
-def _mask_diagonal(tile: Logits, x: Tensor) -> Tensor:
+def _mask_for_softmax(tile: Logits, x: Tensor) -> Tensor:
+    x = tile.mask_false_negatives(x)
     # Don't use -inf, which would produce NaN in a row that only contains its diagonal logit.
     return tile.fill_diagonal(x, torch.finfo(x.dtype).min)
 
@@ -248,7 +268,8 @@ class _Softmax(torch.autograd.Function):
         sums, exponentials = _sum_softmax(logits, num_columns)
         maxima = sums.row_maxima, sums.column_maxima
         ctx.offset = logits.offset
-        ctx.save_for_backward(rows, columns, logits.labels, *maxima, *exponentials)
+        labels = logits.labels, logits.negative_labels
+        ctx.save_for_backward(rows, columns, *labels, *maxima, *exponentials)
         ctx.mark_non_differentiable(*maxima)
         ctx.set_materialize_grads(False)
         return tuple(sums)
@@ -258,7 +279,8 @@ class _Softmax(torch.autograd.Function):
     def backward(ctx: Any, *grads: Any) -> Gradients:
         if all(grad is None for grad in grads):
             return None, None, None, None
-        rows, columns, labels, row_maxima, column_maxima, *exponentials = ctx.saved_tensors
+        rows, columns, labels, negative_labels, *saved = ctx.saved_tensors
+        row_maxima, column_maxima, *exponentials = saved
         # If this rank doesn't use its loss, only the column sums have gradients.
         grad = SoftmaxSums(*grads)
         # With labels, the gradient of a positive logit is the sum of two terms that nearly cancel,
@@ -273,7 +295,7 @@ class _Softmax(torch.autograd.Function):
             if exponentials and not torch.is_grad_enabled():
                 by_row, by_column = exponentials
             else:
-                x = _mask_diagonal(tile, tile.compute())
+                x = _mask_for_softmax(tile, tile.compute())
                 by_row, by_column = _exponentiate(x, row_maxima, tile.slice_columns(column_maxima))
             grad_logits: Tensor = by_row * row_weights[:, None]
             summed_columns = grad_logits.narrow(1, 0, by_column.size(1))
@@ -287,7 +309,7 @@ class _Softmax(torch.autograd.Function):
             diagonal.copy_(grad_diagonal[first_row:][: len(diagonal)])
             return grad_logits
 
-        logits = Logits(rows, columns, labels, ctx.offset)
+        logits = Logits(rows, columns, labels, negative_labels, ctx.offset)
         return *_backpropagate(ctx, logits, compute_grad_logits), None, None
 
 
@@ -315,11 +337,15 @@ def _sum_sigmoid(logits: Logits, bias: Tensor) -> tuple[Tensor, Tensor | None]:
     sums = []
     signed = None
     for tile in logits.tiles():
-        signed = _negate_positives(tile, tile.compute() + bias)
+        signed = _signed_logits(tile, bias)
         sums.append(softplus(signed, threshold=_SOFTPLUS_THRESHOLD).sum())
     if len(sums) == 1:
         return sums[0], signed
     return torch.stack(sums).sum(), None
+
+
+def _signed_logits(tile: Logits, bias: Tensor) -> Tensor:
+    return _negate_positives(tile, tile.mask_false_negatives(tile.compute() + bias))
 
 
 def _negate_positives(tile: Logits, x: Tensor) -> Tensor:
@@ -336,7 +362,7 @@ class _Sigmoid(torch.autograd.Function):
     def forward(ctx: Any, rows: Tensor, columns: Tensor, logits: Logits, bias: Tensor) -> Tensor:
         total, signed = _sum_sigmoid(logits, bias)
         ctx.offset = logits.offset
-        ctx.save_for_backward(rows, columns, logits.labels, bias, signed)
+        ctx.save_for_backward(rows, columns, logits.labels, logits.negative_labels, bias, signed)
         ctx.set_materialize_grads(False)
         return total
 
@@ -345,20 +371,20 @@ class _Sigmoid(torch.autograd.Function):
     def backward(ctx: Any, grad: Tensor | None) -> Gradients:
         if grad is None:
             return None, None, None, None
-        rows, columns, labels, bias, saved = ctx.saved_tensors
+        rows, columns, labels, negative_labels, bias, saved = ctx.saved_tensors
         tile_sums: list[Tensor] = []
 
         def compute_grad_logits(tile: Logits) -> Tensor:
             signed = saved
             if signed is None or torch.is_grad_enabled():
-                signed = _negate_positives(tile, tile.compute() + bias)
+                signed = _signed_logits(tile, bias)
             grad_logits = torch.ops.aten.softplus_backward(grad, signed, 1, _SOFTPLUS_THRESHOLD)
             grad_logits = _negate_positives(tile, grad_logits)
             if ctx.needs_input_grad[-1]:
                 tile_sums.append(grad_logits.sum())
             return grad_logits
 
-        logits = Logits(rows, columns, labels, ctx.offset)
+        logits = Logits(rows, columns, labels, negative_labels, ctx.offset)
         grad_rows, grad_columns = _backpropagate(ctx, logits, compute_grad_logits)
         grad_bias = reduce(torch.add, tile_sums)[None] if tile_sums else None
         return grad_rows, grad_columns, None, grad_bias
