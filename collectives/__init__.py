@@ -35,6 +35,7 @@ Where to go next:
 - ``collectives.functional`` provides the operations as functions that take a process group, for use
   in layers and losses.
 - :class:`Ring`, :class:`Mesh`, :class:`Graph` and :class:`Schedule` define each rank's neighbors.
+- :func:`global_batch_sampler` trains on the same batches on any number of ranks.
 - :func:`rank_local` and :func:`independent_replicas` let each rank have different weights.
 - ``collectives.nn`` provides ring attention and contrastive losses.
 - ``collectives.parallel`` (experimental) splits an existing model across ranks.

@@ -134,11 +134,11 @@ def gather_samples(
             ids. It must either be one of a Trainer's ``val_dataloaders``, ``test_dataloaders`` or
             ``predict_dataloaders``, or have completed a full pass. All ranks must have the same
             map-style dataset, and split it using a ``DistributedSampler``,
-            :func:`~collectives.distributed_sampler` or non-overlapping lists of indices. Without a
-            Trainer, shuffling is only supported if the sampler's epoch stays at 0, which rules out
-            shuffled loaders that were set up by Fabric. Neither ``collate_fn`` nor your step may
-            reorder the samples within a batch. With ``batch_size=None``, each output is a single
-            row of shape ``(*)``.
+            :func:`~collectives.global_batch_sampler`, :func:`~collectives.distributed_sampler` or
+            non-overlapping lists of indices. Without a Trainer, shuffling is only supported if the
+            sampler's epoch stays at 0, which rules out shuffled loaders that were set up by Fabric.
+            Neither ``collate_fn`` nor your step may reorder the samples within a batch. With
+            ``batch_size=None``, each output is a single row of shape ``(*)``.
         padding_value: If the rows of a tensor or numeric array have different shapes across batches
             or ranks, pad the end of each dimension with this value. To set it per field, pass a
             dict indexed by each field's innermost key, e.g.

@@ -378,7 +378,7 @@ def test_fabric_checks_the_sampler_against_rank_local() -> None:
     fabric = make_runtime("Fabric", strategy=RankLocalStrategy())
     fabric.launch()
     ring = Exchange(Ring, FabricAdapter(fabric))
-    rank_local(torch.nn.Sequential(torch.nn.Linear(1, 1)), ["0"], ring, samples="same")
+    rank_local(torch.nn.Sequential(torch.nn.Linear(1, 1)), ring, "0", samples="same")
     data: Any = range(11)
     fabric.setup_dataloaders(
         DataLoader(data, batch_sampler=make_sampler(11, ring, replicate="ring"))

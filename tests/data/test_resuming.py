@@ -15,6 +15,7 @@ from lightning.pytorch import Callback, LightningDataModule, LightningModule, Tr
 from torch import Tensor
 from torch.optim.lr_scheduler import StepLR
 from torch.utils.data import DataLoader
+from torchdata.stateful_dataloader import StatefulDataLoader
 
 from adapters.lightning import LightningAdapter, RankLocalStrategy
 from collectives import Exchange, Ring, global_batch_sampler
@@ -27,7 +28,6 @@ from tests.support.resume_job import (
     PlainRetriever,
     Result,
     Retriever,
-    StatefulDataLoader,
     Towers,
     plain_loss,
     read_result,
@@ -167,12 +167,11 @@ class SaveEverywhere(Callback):
 
 def make_trainer(**options: Any) -> Trainer:
     quiet = ("logger", "enable_checkpointing", "enable_progress_bar", "enable_model_summary")
-    return Trainer(
-        accelerator="cpu", num_sanity_val_steps=0, **dict.fromkeys(quiet, False), **options
-    )
+    options |= dict.fromkeys(quiet, False)
+    return Trainer(accelerator="cpu", num_sanity_val_steps=0, **options)
 
 
-@pytest.mark.sample("max_steps-no-validation-accumulation")
+@pytest.mark.sample("max_steps-no-validation-accumulation", "max_epochs-no-validation-limit")
 @pytest.mark.parametrize(
     "options",
     [
@@ -183,7 +182,7 @@ def make_trainer(**options: Any) -> Trainer:
     ],
 )
 @pytest.mark.parametrize("validation", [0, 1], ids=["no-validation", "validation"])
-@pytest.mark.parametrize("limit", [{"max_epochs": 3}, {"max_steps": 7}], ids=lambda x: min(x))
+@pytest.mark.parametrize("limit", [{"max_epochs": 3}, {"max_steps": 7}], ids=min)
 def test_every_checkpoint_of_a_trainer_resumes_exactly(
     limit: dict[str, int], validation: int, options: dict[str, int], tmp_path: Path
 ) -> None:

@@ -146,7 +146,7 @@ class PlainRetriever(LightningModule):
     def train_dataloader(self) -> Any:
         batch_size = self.job.batch_size // self.trainer.world_size
         ids = range(self.job.num_samples)
-        return StatefulDataLoader(ids, batch_size, shuffle=True, collate_fn=collate)
+        return StatefulDataLoader(ids, batch_size=batch_size, shuffle=True, collate_fn=collate)
 
     def training_step(self, batch: tuple[Tensor, int]) -> Tensor:
         gathered: Any = self.all_gather(self.towers(*batch), sync_grads=True)

@@ -17,7 +17,7 @@ from torch.testing import assert_close
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 from adapters.raw_ddp import RawDDPAdapter
-from collectives import Exchange, Ring
+from collectives import Exchange, Ring, global_batch_sampler
 from collectives.errors import ExchangeMismatch
 from collectives.nn import ClipLoss, global_mean
 from collectives.testing import simulate
@@ -233,7 +233,7 @@ class LossWithHead(torch.nn.Module):
 
 @pytest.mark.sample("ranks=3-uneven")
 @pytest.mark.filterwarnings("ignore")
-@pytest.mark.parametrize("sampling", ["uneven", "padded", "drop_last"])
+@pytest.mark.parametrize("sampling", ["uneven", "padded", "global"])
 @pytest.mark.ranks(3)
 def test_trainer_has_the_weights_and_logs_of_single_process(rank: int, sampling: str) -> None:
     torch.manual_seed(0)
@@ -250,8 +250,10 @@ def test_trainer_has_the_weights_and_logs_of_single_process(rank: int, sampling:
         steps = [order[:9], order[9:] + order[:2]]
         loader = DataLoader(dataset, 3)
     else:
-        steps = [order[:6], order[6:9]]
-        loader = DataLoader(dataset, 2, sampler=DistributedSampler(dataset, drop_last=True))
+        steps = [list(range(6)), list(range(6, 10))]
+        ring = Exchange(Ring, RawDDPAdapter())
+        sampler = global_batch_sampler(dataset, ring, batch_size=6, replicate=(), shuffle=False)
+        loader = DataLoader(dataset, batch_sampler=sampler)
     model = deepcopy(reference)
     trainer = make_runtime("Trainer", max_epochs=1, use_distributed_sampler=sampling != "uneven")
     trainer.fit(model, loader)

@@ -24,14 +24,14 @@ SLOW_PAGES = [
 
 
 def runnable_pages() -> list[object]:
-    """Return the pages with their marks. test_readme.py runs the README."""
+    """Return the pages with their marks. Two pages are run by their own test files."""
     pages: list[object] = []
     for page in pages_with_code():
         if page in THIRD_PARTY_PAGES:
             pages.append(pytest.param(page, marks=[pytest.mark.matrix, pytest.mark.third_party]))
         elif page in SLOW_PAGES:
             pages.append(pytest.param(page, marks=pytest.mark.slow))
-        elif page != "README.md":
+        elif page not in ("README.md", "docs/howto/resuming.md"):
             pages.append(page)
     return pages
 
