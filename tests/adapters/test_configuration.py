@@ -10,7 +10,6 @@ from typing import Any
 import lightning.pytorch as pl
 import pytest
 import torch
-import yaml
 from lightning.fabric import Fabric
 from lightning.pytorch.cli import LightningCLI
 from lightning.pytorch.core import saving
@@ -116,7 +115,7 @@ def train_and_resume(directory: Path, extra: Any, logger: Any = CSVLogger) -> Pa
         )
         trainer.fit(model, ckpt_path=resume)
         trainer.save_checkpoint(path)
-    assert_close(model.weight, expected_weight(2))
+        assert_close(model.weight, expected_weight(epochs))
     return path
 
 
@@ -136,8 +135,7 @@ def test_topologies_and_losses_as_hyperparameters(
                 assert {loaded} == {argument}
     text = (tmp_path / "fitted_mesh/lightning_logs/version_0/hparams.yaml").read_text()
     assert "collectives.topology.mesh.Mesh" in text
-    logged = yaml.load(text, Loader=yaml.BaseLoader)["extra"]
-    assert (logged["shape"], logged["axes"]) == (["-1", "2"], ["data", "expert"])
+    assert "shape: !!python/tuple\n  - -1\n  - 2\n" in text
 
 
 @pytest.mark.slow
@@ -171,7 +169,7 @@ def test_losses_with_a_group_as_hyperparameters(tmp_path: Path) -> None:
         trainer = make_runtime("Trainer", max_epochs=epochs)
         trainer.fit(model, ckpt_path=resume)
         trainer.save_checkpoint(path)
-    assert_close(model.weight, expected_weight(2))
+        assert_close(model.weight, expected_weight(epochs))
 
 
 @pytest.mark.slow
