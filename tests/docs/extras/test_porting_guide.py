@@ -333,7 +333,7 @@ def test_ring_wraps_around(old: str, new: str, rank: int) -> None:
 
     names = {"Exchange": Exchange, "Ring": Ring, "size": 3, "adapter": RawDDPAdapter(), "y": y}
     assert_close(run(new, "x", **names), expected)
-    assert differ(run(new.replace(", periodic=False", ""), "x", **names), expected) == (rank == 0)
+    assert differ(run(new.replace("periodic=False", ""), "x", **names), expected) == (rank == 0)
 
 
 @difference("dist.all_gather(parts")
