@@ -32,6 +32,7 @@ from collectives import (
     read_checkpoint,
     restore_pickled,
 )
+from collectives.errors import ArgumentError
 from collectives.nn import ClipLoss, SigLipLoss
 from collectives.topology import Topology
 from tests.stored.models import TOPOLOGIES
@@ -153,6 +154,32 @@ def test_exchanges_and_adapters_as_hyperparameters(kind: str, tmp_path: Path) ->
         assert repr(loaded_exchange) == repr(exchange)
         assert loaded_exchange.topology == Mesh((1,))
         assert loss(BATCH, BATCH, 2.0) == ClipLoss()(BATCH, BATCH, 2.0)
+
+
+class Ignoring(Model):
+    def __init__(self, extra: Any) -> None:  # noqa: ARG002
+        pl.LightningModule.__init__(self)
+        self.save_hyperparameters(ignore="extra")
+        self.weight = torch.nn.Parameter(torch.eye(2, dtype=torch.float64))
+        self.exchange = Exchange(Ring(), LightningAdapter(self))
+
+
+@pytest.mark.parametrize("kind", ["exchange", "adapter", "losses"])
+def test_unloadable_exchange_fails_before_the_first_step(kind: str, tmp_path: Path) -> None:
+    exchange = Exchange(partial(Ring), RawDDPAdapter())
+    adapter = RawDDPAdapter(partial(dist.new_group))
+    extra = {"exchange": exchange, "adapter": adapter, "losses": [ClipLoss(exchange)]}[kind]
+    options = {"logger": False, "enable_checkpointing": False, **QUIET}
+    trainer = pl.Trainer(max_epochs=1, **options)
+    with pytest.raises(ArgumentError, match=r"'extra' contains .*partial.*\(ignore='extra'\)"):
+        trainer.fit(Model(extra=extra))
+    assert trainer.global_step == 0
+
+    trainer = pl.Trainer(max_epochs=1, **options)
+    trainer.fit(Ignoring(extra))
+    trainer.save_checkpoint(tmp_path / "last.ckpt")
+    loaded = Ignoring.load_from_checkpoint(tmp_path / "last.ckpt", extra=extra)
+    assert_close(loaded.weight, expected_weight(1))
 
 
 @pytest.mark.ranks(2)
