@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from lightning.fabric import Fabric
 from lightning.pytorch import LightningModule
 from torch import Tensor
 from torch.utils.data import ChainDataset, DataLoader
@@ -371,6 +372,18 @@ def test_fabric_keeps_the_sampler_and_counts_passes_that_end_early() -> None:
     expected = make_sampler()
     for _ in range(3):
         assert ring.all_gather(next(iter(loader))).tolist() == next(iter(list(expected)))
+
+
+def test_fabric_counts_from_the_restored_epoch() -> None:
+    saved = make_loader()
+    saved.batch_sampler.set_epoch(5)
+    resumed = make_loader()
+    resumed.load_state_dict(state_after(1, saved))
+    loader = Fabric(accelerator="cpu").setup_dataloaders(resumed)
+    first_batches = [next(iter(loader)) for _ in range(3)]
+    expected = make_sampler()
+    epochs = [list(expected) for _ in range(8)]
+    assert first_batches == [epochs[5][1], epochs[6][0], epochs[7][0]]
 
 
 @pytest.mark.ranks(2)

@@ -29,6 +29,7 @@ from tests.support.resume_job import (
     Result,
     Retriever,
     Towers,
+    make_loader,
     plain_loss,
     read_result,
     run,
@@ -201,6 +202,51 @@ def test_every_checkpoint_of_a_trainer_resumes_exactly(
         module = Scheduled(job)
         make_trainer(**options).fit(module, ckpt_path=path)
         assert module.towers.weights().equal(expected.towers.weights()), path.name
+
+
+class SaveAtStart(Callback):
+    def __init__(self, path: Path) -> None:
+        self.path = path
+
+    def on_train_start(self, trainer: Trainer, *_: object) -> None:
+        trainer.save_checkpoint(self.path)
+
+
+@pytest.mark.parametrize("name", ["train_batch_end-0", "train_batch_end-2", "train_epoch_end-2"])
+def test_saving_again_right_after_resuming(name: str, tmp_path: Path) -> None:
+    job = Job(num_samples=11, batch_size=4)
+    expected = Scheduled(job)
+    make_trainer(callbacks=SaveEverywhere(tmp_path), max_epochs=3).fit(expected)
+    path = tmp_path / f"{name}.ckpt"
+    for _ in range(2):
+        module = Scheduled(job)
+        make_trainer(callbacks=SaveAtStart(path), max_epochs=3).fit(module, ckpt_path=path)
+        assert module.towers.weights().equal(expected.towers.weights())
+
+
+class TwoLoaders(Scheduled):
+    def train_dataloader(self) -> Any:
+        shorter = make_loader(self.job._replace(num_samples=7), self.exchange)
+        return [super().train_dataloader(), shorter]
+
+    def training_step(self, batches: Any) -> Tensor:
+        return super().training_step(batches[0]) + super().training_step(batches[1])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("accumulate", [1, 2])
+def test_two_training_loaders(accumulate: int, tmp_path: Path) -> None:
+    job = Job(num_samples=19, batch_size=4)
+    options = {"max_epochs": 3, "accumulate_grad_batches": accumulate}
+    expected = TwoLoaders(job)
+    make_trainer(callbacks=SaveEverywhere(tmp_path), **options).fit(expected)
+    for step in range(5):
+        module = TwoLoaders(job)
+        make_trainer(**options).fit(module, ckpt_path=tmp_path / f"train_batch_end-{step}.ckpt")
+        assert module.towers.seen == expected.towers.seen[-len(module.towers.seen) :]
+        is_accumulating = accumulate == 2 and step in (0, 2)
+        if not is_accumulating:
+            assert module.towers.weights().equal(expected.towers.weights())
 
 
 class Snapshots(Scheduled):
