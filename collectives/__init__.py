@@ -8,7 +8,7 @@ call its operations on every rank. For example, in a LightningModule::
 
     def __init__(self):
         super().__init__()
-        self.exchange = Exchange(Ring, LightningAdapter(self))
+        self.exchange = Exchange(Ring(), LightningAdapter(self))
 
     def training_step(self, batch):
         x = self.encoder(batch)
@@ -24,7 +24,7 @@ operation without launching a job, simulate the ranks:
     >>> from collectives import Exchange, Ring
     >>> from collectives.testing import simulate
     >>> def program(adapter):
-    ...     exchange = Exchange(Ring, adapter)
+    ...     exchange = Exchange(Ring(), adapter)
     ...     return exchange.shift(torch.tensor(exchange.rank)).item()
     >>> simulate(3, program)
     [2, 0, 1]

@@ -55,7 +55,7 @@ class Preferences(LightningModule):
     def __init__(self, policy: nn.Module, reference: nn.Module, pairs: Any) -> None:
         super().__init__()
         self.pairs = pairs
-        self.exchange = Exchange(Ring, LightningAdapter(self))  # 1
+        self.exchange = Exchange(Ring(), LightningAdapter(self))  # 1
         self.policy = context_parallel(policy, self.exchange)  # 2
         self.reference = context_parallel(reference, self.exchange)  # 3
 

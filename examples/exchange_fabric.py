@@ -21,7 +21,7 @@ def main() -> None:
 
     fabric = L.Fabric(accelerator=args.accelerator, devices=args.devices, strategy="ddp")
     fabric.launch()
-    ring = Exchange(Ring, FabricAdapter(fabric))
+    ring = Exchange(Ring(), FabricAdapter(fabric))
 
     torch.manual_seed(ring.rank)  # Each rank generates its own data. DDP synchronizes the weights.
     encoder = nn.Linear(8, 4)

@@ -21,7 +21,7 @@ class Model(L.LightningModule):
         super().__init__()
         self.encoder = nn.Linear(8, 4)
         # The rank, device and process group are looked up on first use.
-        self.ring = Exchange(Ring, LightningAdapter(self))
+        self.ring = Exchange(Ring(), LightningAdapter(self))
 
     def training_step(self, batch: list[Tensor]) -> Tensor:
         features = nn.functional.normalize(self.encoder(batch[0]))

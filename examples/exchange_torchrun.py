@@ -38,7 +38,7 @@ def main() -> None:
 
     # The adapter creates and destroys the process group. By default, it selects this rank's GPU.
     with RawDDPAdapter(device="cpu" if args.accelerator == "cpu" else None) as adapter:
-        train(Exchange(Ring, adapter))
+        train(Exchange(Ring(), adapter))
 
 
 if __name__ == "__main__":

@@ -43,7 +43,7 @@ class MixtureOfExperts(L.LightningModule):
         torch.manual_seed(0)
         self.encoder = nn.Sequential(nn.Linear(64, 32), nn.LayerNorm(32)).double()
         self.router = nn.Linear(32, NUM_EXPERTS).double()
-        self.exchange = Exchange(Ring, LightningAdapter(self))
+        self.exchange = Exchange(Ring(), LightningAdapter(self))
 
     def configure_model(self) -> None:
         if hasattr(self, "experts"):  # Lightning calls this hook again in every stage.

@@ -71,7 +71,7 @@ class ForceField(L.LightningModule):
     def __init__(self) -> None:
         super().__init__()
         self.potential = Potential()
-        self.exchange = Exchange(Ring, LightningAdapter(self))
+        self.exchange = Exchange(Ring(), LightningAdapter(self))
 
     def on_fit_start(self) -> None:
         """Find the ghost atoms (neighbors owned by other ranks), and tell the owners about them."""

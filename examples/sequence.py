@@ -101,7 +101,7 @@ def main() -> None:
     )
     torch.set_default_dtype(torch.float64)  # Fabric casts the model's output to the default dtype.
     fabric.launch()
-    model = train(fabric, Exchange(Ring, FabricAdapter(fabric)), args.steps)
+    model = train(fabric, Exchange(Ring(), FabricAdapter(fabric)), args.steps)
     if fabric.is_global_zero:
         reference = train(fabric, None, args.steps)
         torch.testing.assert_close(model.state_dict(), reference.state_dict(), rtol=0, atol=1e-9)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import io
-from typing import TYPE_CHECKING
 
 import torch
 
@@ -11,13 +10,10 @@ from collectives import Adapter, Exchange
 from collectives._utils.torch_internals import pytree
 from collectives.errors import ArgumentError
 
-if TYPE_CHECKING:
-    from .type_hints import LightningModule
 
-
-def check_hyperparameters(module: LightningModule) -> None:
+def check_hyperparameters(owner: object) -> None:
     """Raise an error if an Exchange or adapter contains something that ``torch.load`` rejects."""
-    for name, value in module.hparams.items():
+    for name, value in getattr(owner, "hparams", {}).items():
         for leaf in pytree.tree_leaves(value):
             owned = getattr(leaf, "exchange", None) if isinstance(leaf, torch.nn.Module) else leaf
             if not isinstance(owned, Exchange | Adapter):
@@ -25,11 +21,10 @@ def check_hyperparameters(module: LightningModule) -> None:
             file = io.BytesIO()
             torch.save(owned, file)
             file.seek(0)
-            rejected = sorted(torch.serialization.get_unsafe_globals_in_checkpoint(file))
-            if rejected:
+            if torch.serialization.get_unsafe_globals_in_checkpoint(file):
                 raise ArgumentError(
-                    f"the hyperparameter {name!r} contains {', '.join(rejected)}, so this run's"
-                    " checkpoints wouldn't load with weights_only=True. Call"
-                    f" save_hyperparameters(ignore={name!r}), and pass {name}= again to"
-                    " load_from_checkpoint."
+                    f"the hyperparameter {name!r} contains {owned!r:.200}, which refers to a"
+                    " function or a custom class, so this run's checkpoints wouldn't load with"
+                    f" weights_only=True. Call save_hyperparameters(ignore={name!r}), and pass"
+                    f" {name}= again to load_from_checkpoint."
                 )

@@ -48,13 +48,11 @@ def global_batch_sampler(
     Pass it to a ``DataLoader`` as ``batch_sampler=``. Each rank gets a contiguous slice of every
     global batch, so all ranks take the same number of steps and no sample is repeated. The slices
     may differ in size by one, so use :func:`~collectives.nn.global_mean` instead of ``.mean()``.
-    With torchdata's ``StatefulDataLoader``, you can stop mid-epoch and resume on another number of
-    ranks. See :doc:`/howto/resuming`.
+    With torchdata's ``StatefulDataLoader``, you can stop mid-epoch and resume on a different number
+    of ranks. See :doc:`/howto/resuming`.
 
-    Lightning and Fabric keep this sampler instead of adding their own. It reshuffles every epoch,
-    following the Trainer's epoch if there is one. In a custom loop, the epoch ends when you reach
-    the end of the loader. If you break out early, or iterate on only some ranks, call
-    ``sampler.set_epoch(epoch)`` before every epoch.
+    Lightning and Fabric keep this sampler instead of adding their own, and reshuffle it every
+    epoch. In a custom training loop, call ``sampler.set_epoch(epoch)`` before every epoch.
 
     Args:
         dataset: A map-style dataset, which must be the same on all ranks.
@@ -73,14 +71,14 @@ def global_batch_sampler(
 
     Raises:
         ArgumentError: If an argument is invalid. Also when iteration starts, if ``replicate`` is
-            missing, ``exchange`` only covers a subgroup, or a rank would get an empty batch that
-            you didn't allow.
+            missing, ``exchange`` only covers a subgroup, a rank would get an empty batch that you
+            didn't allow, or a custom loop starts a second epoch without calling ``set_epoch``.
         CheckpointError: When resuming mid-epoch with a different dataset length, ``batch_size``,
             ``shuffle`` or ``seed``.
 
     Example:
         >>> def program(adapter):
-        ...     ring = Exchange(Ring, adapter)
+        ...     ring = Exchange(Ring(), adapter)
         ...     options = {"batch_size": 4, "replicate": (), "shuffle": False}
         ...     return list(global_batch_sampler(range(7), ring, **options))
         >>> simulate(1, program)
@@ -105,8 +103,9 @@ class _Order:
 
     Attributes:
         chosen_epoch: The epoch that the user last passed to ``set_epoch``, if any.
-        counted_epoch: The next pass's epoch, if neither the user nor a Trainer provides one.
+        counted_epoch: The next pass's epoch according to Fabric, if it's running the loader.
         latest_epoch: The epoch of the latest pass that was started or restored.
+        is_used_up: Whether a new pass would repeat batches unless it's given a new epoch.
     """
 
     dataset: Sized
@@ -116,19 +115,23 @@ class _Order:
     seed: int
     allow_empty: bool
     chosen_epoch: int | None = None
-    counted_epoch: int = 0
+    counted_epoch: int | None = None
     latest_epoch: int = 0
+    is_used_up: bool = False
 
     def set_epoch(self, epoch: int) -> None:
-        """Count a pass that a framework is about to start, even if the last one ended early."""
-        if epoch > 0:  # Fabric counts from zero again after a resume, so it may be behind.
-            self.counted_epoch = max(epoch, self.latest_epoch + 1)
+        """Advance the epoch when Fabric starts a pass. After a resume, it counts from 0 again."""
+        self.counted_epoch = 0 if epoch == 0 else max(epoch, self.latest_epoch + 1)
 
     def given_epoch(self) -> int | None:
-        """Return the epoch according to the user or the Trainer, if either provides one."""
-        if self.chosen_epoch is None:
-            return self.exchange._adapter.epoch()
-        return self.chosen_epoch
+        """Return the epoch according to the Trainer or the user, if either provides one."""
+        epoch = self.exchange._adapter.epoch()
+        return self.chosen_epoch if epoch is None else epoch
+
+    def next_epoch(self) -> int | None:
+        """Return the epoch for a new pass, or None if nobody has set one."""
+        epoch = self.given_epoch()
+        return self.counted_epoch if epoch is None else epoch
 
 
 class GlobalBatchSampler(Sampler[list[int]]):
@@ -177,7 +180,7 @@ class GlobalBatchSampler(Sampler[list[int]]):
         return len(self._find_replicas().ranks)
 
     def set_epoch(self, epoch: int) -> None:
-        """Choose the order for the next pass. Once you call this, call it before every epoch."""
+        """Choose the order for the next pass. A Trainer uses its own epoch instead."""
         self.sampler.chosen_epoch = operator.index(epoch)
 
     def _find_replicas(self) -> Group:
@@ -237,14 +240,26 @@ class _Pass(Iterator[list[int]]):
 
     def __next__(self) -> list[int]:
         if self._batches is None:
-            self._epoch = self._order.latest_epoch = self._find_epoch()
-            self._batches = self._sampler._batches(self._epoch, self._step)
-        batch = next(self._batches, None)
-        if batch is None:
-            self._order.counted_epoch = self._find_epoch() + 1
-            raise StopIteration
+            self._batches = self._start()
+        batch = next(self._batches)
         self._step += 1
+        self._order.is_used_up |= self._step == len(self._sampler)
         return batch
+
+    def _start(self) -> Iterator[list[int]]:
+        order = self._order
+        has_epoch = self._epoch is not None or order.next_epoch() is not None
+        if order.shuffle and order.is_used_up and not has_epoch:
+            # We can't count the passes ourselves, since a rank may have made an extra one.
+            raise rank_error(
+                order.exchange,
+                _NAME,
+                "a second epoch started without a call to set_epoch, so it wouldn't be reshuffled",
+                "Call sampler.set_epoch(epoch) before every epoch. For evaluation, pass"
+                " shuffle=False instead.",
+            )
+        self._epoch = order.latest_epoch = self._find_epoch()
+        return self._sampler._batches(self._epoch, self._step)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the position, which is the same on all ranks."""
@@ -256,7 +271,7 @@ class _Pass(Iterator[list[int]]):
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Continue from a saved position, unless the user or the Trainer is in another epoch."""
+        """Continue from a saved position, unless the Trainer or the user is in another epoch."""
         if STATE_KEY not in state:
             raise self._resume_error("another sampler")
         if self._order.given_epoch() not in (None, state["epoch"]):
@@ -265,7 +280,9 @@ class _Pass(Iterator[list[int]]):
         if state[STATE_KEY] != self._options() and not is_over:
             raise self._resume_error(str(state[STATE_KEY]))
         self._epoch = self._order.latest_epoch = state["epoch"]
-        self._order.counted_epoch = state["epoch"] + 1
+        self._order.is_used_up = True
+        if self._order.counted_epoch is not None:  # The loader may go straight to the next pass.
+            self._order.counted_epoch = state["epoch"] + 1
         self._step = len(self._sampler) if is_over else state["step"]
 
     def _options(self) -> dict[str, int]:
@@ -290,5 +307,4 @@ class _Pass(Iterator[list[int]]):
     def _find_epoch(self) -> int:
         if self._epoch is not None:
             return self._epoch
-        given = self._order.given_epoch()
-        return self._order.counted_epoch if given is None else given
+        return self._order.next_epoch() or 0

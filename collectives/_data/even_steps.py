@@ -115,7 +115,7 @@ def even_steps(
 
     Example:
         >>> def program(adapter, mode):
-        ...     exchange = Exchange(Ring, adapter)
+        ...     exchange = Exchange(Ring(), adapter)
         ...     batches = ["abc", "ab", "abcd"][exchange.rank]
         ...     return list(even_steps(batches, exchange, mode=mode))
         >>> simulate(3, program, "min_size")

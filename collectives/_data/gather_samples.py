@@ -189,7 +189,7 @@ def gather_samples(
 
     Example:
         >>> def program(adapter):
-        ...     exchange = Exchange(Ring, adapter)
+        ...     exchange = Exchange(Ring(), adapter)
         ...     ids = [["c", "a"], ["b"]][exchange.rank]
         ...     tokens = torch.tensor([[[5, 6], [1, 2]], [[3]]][exchange.rank])
         ...     return gather_samples([(ids, tokens)], exchange, ids=ids, padding_value=0)
@@ -198,7 +198,7 @@ def gather_samples(
         (['a', 'b', 'c'], [[1, 2], [3, 0], [5, 6]])
 
         >>> def program(adapter):
-        ...     exchange = Exchange(Ring, adapter)
+        ...     exchange = Exchange(Ring(), adapter)
         ...     ids = torch.tensor([0, 2]) + exchange.rank
         ...     return gather_samples([10 * ids], exchange, ids=ids, dst=0)
         >>> simulate(2, program)

@@ -1,6 +1,6 @@
 """Shuffles a dataset's indices without storing them.
 
-``torch.randperm`` would take seconds and 800 MB on every rank for 100 million samples, although a
+``torch.randperm`` would store 800 MB on every rank for 100 million samples, although a
 rank only needs its own share. A Feistel network computes any entry of a permutation directly. It
 splits a number's bits into two halves, and repeatedly XORs each half with a random function of the
 other. Every round can be undone, so no two numbers give the same result.

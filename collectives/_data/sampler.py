@@ -45,7 +45,7 @@ def distributed_sampler(
     In tensor, context and domain parallelism, every rank that works on a sample has to load it. The
     remaining mesh axes are data parallel and get different samples. Lightning and Fabric keep this
     sampler and reshuffle it every epoch. In a custom training loop, call its ``set_epoch`` method
-    yourself. To avoid padding, or to resume on another number of ranks, use
+    yourself. To avoid padding, or to resume on a different number of ranks, use
     :func:`global_batch_sampler` instead.
 
     Ranks that share a sample must also apply the same random augmentations. To seed a

@@ -76,7 +76,7 @@ def read_checkpoint(path: Path, *, weights_only: bool = True) -> list[Checkpoint
 
     Example:
         >>> def program(adapter, path):
-        ...     exchange = Exchange(Ring, adapter)
+        ...     exchange = Exchange(Ring(), adapter)
         ...     model = torch.nn.Linear(1, 1)
         ...     torch.nn.init.constant_(model.bias, exchange.rank)
         ...     independent_replicas(model, exchange, init_sync=False).save(path, {"model": model})

@@ -101,7 +101,7 @@ def rank_local(
 
     Example:
         >>> def program(adapter):
-        ...     exchange = Exchange(Ring, adapter)
+        ...     exchange = Exchange(Ring(), adapter)
         ...     model = torch.nn.Linear(1, 1, bias=False)
         ...     local_params = rank_local(model, exchange, "weight", samples="split")
         ...     x = torch.tensor([[6.0], [8.0]])[exchange.rank]
@@ -182,7 +182,7 @@ def independent_replicas(
 
     Example:
         >>> def program(adapter):
-        ...     exchange = Exchange(Ring, adapter)
+        ...     exchange = Exchange(Ring(), adapter)
         ...     model = torch.nn.Linear(1, 1)
         ...     independent_replicas(model, exchange, init_sync=True)
         ...     return exchange.consensus_distance(model).item()

@@ -61,7 +61,7 @@ def world_exchange(device: torch.device) -> Exchange:
     Its name appears in error messages, so that users don't go looking for these calls in their own
     code.
     """
-    return Exchange(Ring, GroupAdapter(default_group, device), name="adapter checks")
+    return Exchange(Ring(), GroupAdapter(default_group, device), name="adapter checks")
 
 
 def is_equal_across_ranks(exchange: Exchange, operation: str, value: object) -> bool:

@@ -50,7 +50,7 @@ def scan_states(decay: Tensor, state: Tensor, exchange: Exchange, *, axis: Axis 
 
     Example:
         >>> def program(adapter):
-        ...     exchange = Exchange(Ring, adapter)
+        ...     exchange = Exchange(Ring(), adapter)
         ...     # Two steps of h = h / 2 + 1 per rank take a zero state to 1.5.
         ...     return scan_states(torch.tensor(0.25), torch.tensor(1.5), exchange).item()
         >>> simulate(3, program)

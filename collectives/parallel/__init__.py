@@ -2,7 +2,7 @@
 
 Usage, for a language model with long sequences::
 
-    exchange = Exchange(Ring, adapter)
+    exchange = Exchange(Ring(), adapter)
     model = context_parallel(model, exchange)
     sampler = collectives.distributed_sampler(dataset, exchange, replicate="ring")
 

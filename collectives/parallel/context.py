@@ -98,7 +98,7 @@ def context_parallel(
         >>> config = LlamaConfig(vocab_size=16, hidden_size=64, num_hidden_layers=1)
         >>> def program(adapter):
         ...     torch.manual_seed(0)
-        ...     model = context_parallel(LlamaForCausalLM(config), Exchange(Ring, adapter))
+        ...     model = context_parallel(LlamaForCausalLM(config), Exchange(Ring(), adapter))
         ...     with torch.no_grad():
         ...         logits = model(input_ids=torch.arange(12)[None]).logits
         ...     return logits.size(1), to_local(logits).size(1)

@@ -53,7 +53,7 @@ def remove_parallelism(model: M) -> M:
     Example:
         >>> from collectives.parallel import domain_parallel
         >>> def program(adapter):
-        ...     exchange = Exchange(Ring, adapter)
+        ...     exchange = Exchange(Ring(), adapter)
         ...     model = domain_parallel(torch.nn.MaxPool1d(2), exchange, dims={2: "ring"})
         ...     if exchange.rank == 0:
         ...         return remove_parallelism(model)(torch.arange(4.0).view(1, 1, 4))

@@ -92,7 +92,7 @@ def domain_parallel(
         >>> layers = nn.Conv2d(3, 4, 3), nn.GroupNorm(2, 4), nn.AdaptiveAvgPool2d(1)
         >>> model, image = nn.Sequential(*layers).double(), torch.randn(1, 3, 32, 32).double()
         >>> def program(adapter):
-        ...     exchange, replica = Exchange(Ring, adapter), copy.deepcopy(model)
+        ...     exchange, replica = Exchange(Ring(), adapter), copy.deepcopy(model)
         ...     domain_parallel(replica, exchange, dims={2: "ring"})
         ...     return torch.allclose(replica(image), model(image))
         >>> simulate(3, program)

@@ -81,7 +81,7 @@ class HFTrainerAdapter(Adapter):
         >>> config = LlamaConfig(vocab_size=16, hidden_size=64, num_hidden_layers=1)
         >>> with TemporaryDirectory() as folder:
         ...     trainer = Trainer(LlamaForCausalLM(config), TrainingArguments(folder, use_cpu=True))
-        >>> exchange = Exchange(Ring, HFTrainerAdapter(trainer, replicate="ring"))
+        >>> exchange = Exchange(Ring(), HFTrainerAdapter(trainer, replicate="ring"))
         >>> model = context_parallel(trainer.model, exchange)
         >>> trainer.accelerator.num_processes  # All ranks of a ring form one replica.
         1

@@ -66,7 +66,7 @@ def metric_sync_fn(exchange: Exchange, *, replicate: Axis | Sequence[Axis]) -> G
     Example:
         >>> from torchmetrics import ConfusionMatrix
         >>> from adapters.raw_ddp import RawDDPAdapter
-        >>> exchange = Exchange(Ring, RawDDPAdapter())
+        >>> exchange = Exchange(Ring(), RawDDPAdapter())
         >>> sync = metric_sync_fn(exchange, replicate="ring")
         >>> metric = ConfusionMatrix("binary", dist_sync_fn=sync)
         >>> metric.update(torch.tensor([0, 1, 1]), torch.tensor([0, 1, 0]))

@@ -171,7 +171,7 @@ def test_unloadable_exchange_fails_before_the_first_step(kind: str, tmp_path: Pa
     extra = {"exchange": exchange, "adapter": adapter, "losses": [ClipLoss(exchange)]}[kind]
     options = {"logger": False, "enable_checkpointing": False, **QUIET}
     trainer = pl.Trainer(max_epochs=1, **options)
-    with pytest.raises(ArgumentError, match=r"'extra' contains .*partial.*\(ignore='extra'\)"):
+    with pytest.raises(ArgumentError, match=r"'extra' contains .*a function.*\(ignore='extra'\)"):
         trainer.fit(Model(extra=extra))
     assert trainer.global_step == 0
 
@@ -180,6 +180,17 @@ def test_unloadable_exchange_fails_before_the_first_step(kind: str, tmp_path: Pa
     trainer.save_checkpoint(tmp_path / "last.ckpt")
     loaded = Ignoring.load_from_checkpoint(tmp_path / "last.ckpt", extra=extra)
     assert_close(loaded.weight, expected_weight(1))
+
+
+def test_unloadable_exchange_in_a_datamodule() -> None:
+    class Data(pl.LightningDataModule):
+        def __init__(self, exchange: Exchange) -> None:  # noqa: ARG002
+            super().__init__()
+            self.save_hyperparameters()
+
+    trainer = pl.Trainer(max_epochs=1, logger=False, enable_checkpointing=False, **QUIET)
+    with pytest.raises(ArgumentError, match="'exchange' contains Exchange"):
+        trainer.fit(Model(), datamodule=Data(Exchange(Graph.exponential, RawDDPAdapter())))
 
 
 @pytest.mark.ranks(2)

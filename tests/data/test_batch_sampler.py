@@ -55,6 +55,12 @@ def make_loader(length: int = 11, exchange: Exchange | None = None, **options: A
     return StatefulDataLoader(range(length), batch_sampler=sampler, collate_fn=list)
 
 
+def batches_in(epoch: int, **options: Any) -> list[list[int]]:
+    sampler = make_sampler(**options)
+    sampler.set_epoch(epoch)
+    return list(sampler)
+
+
 def join(batches_by_rank: Any) -> list[list[int]]:
     return [list(itertools.chain(*step)) for step in zip(*batches_by_rank, strict=True)]
 
@@ -196,23 +202,41 @@ def test_subgroup_is_rejected(rank: int) -> None:
 # ---- epochs and resuming -------------------------------------------------------------------------
 
 
-def test_every_complete_pass_reshuffles() -> None:
+def test_every_epoch_and_seed_has_its_own_order() -> None:
+    orders = [batches_in(epoch, seed=seed) for epoch in range(3) for seed in range(3)]
+    assert len(set(map(str, orders))) == 9
+
+
+def test_second_epoch_needs_set_epoch() -> None:
     sampler = make_sampler()
     next(iter(sampler))  # Looking at a batch doesn't end the epoch.
-    epochs = [list(sampler) for _ in range(3)]
-    assert len({str(epoch) for epoch in [*epochs, list(make_sampler(seed=1))]}) == 4
-    for epoch in (2, 0, 1):
-        sampler.set_epoch(epoch)
-        assert list(sampler) == list(sampler) == epochs[epoch]
+    assert list(itertools.islice(sampler, 3)) == batches_in(0)
+    with pytest.raises(ArgumentError, match=r"Call sampler.set_epoch\(epoch\).*shuffle=False"):
+        list(sampler)
+    sampler.set_epoch(1)
+    assert list(sampler) == list(sampler) == batches_in(1)
+
+    in_order = make_sampler(shuffle=False)
+    assert list(in_order) == list(in_order)
 
 
-@pytest.mark.parametrize("sets_epoch", [False, True])
-def test_resuming_from_every_step(sets_epoch: bool) -> None:
+def test_epoch_after_a_resume_needs_set_epoch() -> None:
+    finished = make_loader()
+    list(finished)
+    loader = make_loader()
+    loader.load_state_dict(finished.state_dict())
+    with pytest.raises(ArgumentError, match="set_epoch"):
+        list(loader)
+
+
+@pytest.mark.parametrize("has_fabric", [False, True])
+def test_resuming_from_every_step(has_fabric: bool) -> None:
     def train(loader: Any, first_epoch: int) -> Any:
+        wrapped = Fabric(accelerator="cpu").setup_dataloaders(loader) if has_fabric else loader
         for epoch in range(first_epoch, 3):
-            if sets_epoch:
+            if not has_fabric:
                 loader.batch_sampler.set_epoch(epoch)
-            for batch in loader:
+            for batch in wrapped:
                 yield [batch], epoch, copy.deepcopy(loader.state_dict())
             yield [], epoch + 1, copy.deepcopy(loader.state_dict())
 
@@ -249,9 +273,7 @@ def test_set_epoch_wins_over_the_saved_position() -> None:
     loader = make_loader()
     loader.load_state_dict(state_after(1, make_loader()))
     loader.batch_sampler.set_epoch(1)
-    sampler = make_sampler()
-    sampler.set_epoch(1)
-    assert list(loader) == list(sampler)
+    assert list(loader) == batches_in(1)
 
 
 @pytest.mark.parametrize(
@@ -265,9 +287,8 @@ def test_options_can_only_change_between_epochs(change: dict[str, Any]) -> None:
 
     loader.load_state_dict(state_after(3, make_loader()))
     assert list(loader) == []
-    expected = make_sampler(**change)
-    expected.set_epoch(1)
-    assert list(loader) == list(expected)
+    loader.batch_sampler.set_epoch(1)
+    assert list(loader) == batches_in(1, **change)
 
 
 def test_position_from_another_sampler() -> None:
@@ -288,7 +309,7 @@ def test_saved_position_keeps_loading() -> None:
 
 def test_copies_keep_the_options_and_the_epoch() -> None:
     sampler = make_sampler(seed=3, drop_last=True)
-    list(sampler)
+    sampler.set_epoch(1)
     copies = [copy.deepcopy(sampler), pickle.loads(pickle.dumps(sampler))]
     assert list(map(list, copies)) == [list(sampler)] * 2
 
@@ -307,6 +328,7 @@ def test_gather_samples(mesh: Any, shuffle: bool) -> None:
         loader = DataLoader(data, batch_sampler=sampler, collate_fn=torch.LongTensor)
         assert gather_samples(list(loader), exchange, loader=loader).tolist() == list(data)
         if shuffle:
+            sampler.set_epoch(1)
             with pytest.raises(ArgumentError, match="Use shuffle=False"):
                 gather_samples(list(loader), exchange, loader=loader)
 
@@ -352,9 +374,10 @@ def test_trainer_keeps_the_sampler() -> None:
         return DataLoader(data, batch_sampler=make_sampler(11, module.ring, **options))
 
     trainer = make_runtime("Trainer", use_distributed_sampler=True)
-    trainer.fit(module, make(), make())
-    expected = make_sampler()
-    assert module.batches == [*expected, *expected]
+    loader = make()
+    loader.batch_sampler.set_epoch(0)  # The Trainer's epoch takes precedence.
+    trainer.fit(module, loader, make())
+    assert module.batches == batches_in(0) + batches_in(1)
     assert is_plain_loader(trainer.train_dataloader)
 
     outputs = trainer.predict(module, make(drop_last=True))  # Prediction overrides drop_last.
@@ -369,9 +392,8 @@ def test_fabric_keeps_the_sampler_and_counts_passes_that_end_early() -> None:
     ring = Exchange(Ring, FabricAdapter(fabric))
     data: Any = range(11)
     loader = fabric.setup_dataloaders(DataLoader(data, batch_sampler=make_sampler(11, ring)))
-    expected = make_sampler()
-    for _ in range(3):
-        assert ring.all_gather(next(iter(loader))).tolist() == next(iter(list(expected)))
+    for epoch in range(3):
+        assert ring.all_gather(next(iter(loader))).tolist() == batches_in(epoch)[0]
 
 
 def test_fabric_counts_from_the_restored_epoch() -> None:
@@ -381,9 +403,7 @@ def test_fabric_counts_from_the_restored_epoch() -> None:
     resumed.load_state_dict(state_after(1, saved))
     loader = Fabric(accelerator="cpu").setup_dataloaders(resumed)
     first_batches = [next(iter(loader)) for _ in range(3)]
-    expected = make_sampler()
-    epochs = [list(expected) for _ in range(8)]
-    assert first_batches == [epochs[5][1], epochs[6][0], epochs[7][0]]
+    assert first_batches == [batches_in(5)[1], batches_in(6)[0], batches_in(7)[0]]
 
 
 @pytest.mark.ranks(2)

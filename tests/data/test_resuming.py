@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 import torch
 from lightning.pytorch import Callback, LightningDataModule, LightningModule, Trainer
+from lightning.pytorch.callbacks import OnExceptionCheckpoint
 from torch import Tensor
 from torch.optim.lr_scheduler import StepLR
 from torch.utils.data import DataLoader
@@ -29,6 +30,7 @@ from tests.support.resume_job import (
     Result,
     Retriever,
     Towers,
+    collate,
     make_loader,
     plain_loss,
     read_result,
@@ -243,10 +245,55 @@ def test_two_training_loaders(accumulate: int, tmp_path: Path) -> None:
     for step in range(5):
         module = TwoLoaders(job)
         make_trainer(**options).fit(module, ckpt_path=tmp_path / f"train_batch_end-{step}.ckpt")
-        assert module.towers.seen == expected.towers.seen[-len(module.towers.seen) :]
-        is_accumulating = accumulate == 2 and step in (0, 2)
-        if not is_accumulating:
-            assert module.towers.weights().equal(expected.towers.weights())
+        assert module.towers.weights().equal(expected.towers.weights())
+
+
+class Mixed(TwoLoaders):
+    def train_dataloader(self) -> Any:
+        other = StatefulDataLoader(range(11), batch_size=4, collate_fn=collate)
+        return [make_loader(self.job, self.exchange), other]
+
+
+def test_loaders_stay_in_step_if_one_cannot_be_rewound(tmp_path: Path) -> None:
+    options = {"max_epochs": 3, "accumulate_grad_batches": 2}
+    expected = Mixed(Job(11, 4))
+    make_trainer(callbacks=SaveEverywhere(tmp_path), **options).fit(expected)
+    module = Mixed(Job(11, 4))
+    make_trainer(**options).fit(module, ckpt_path=tmp_path / "train_batch_end-0.ckpt")
+    assert module.towers.seen == expected.towers.seen[8:]
+
+
+def test_accumulation_may_change(tmp_path: Path) -> None:
+    expected = Scheduled(Job(11, 4))
+    make_trainer(callbacks=SaveEverywhere(tmp_path), max_epochs=3).fit(expected)
+    module = Scheduled(Job(11, 4))
+    trainer = make_trainer(max_epochs=3, accumulate_grad_batches=2)
+    trainer.fit(module, ckpt_path=tmp_path / "train_batch_end-0.ckpt")
+    assert module.towers.seen == expected.towers.seen[4:]
+
+
+class Failing(Retriever):
+    def train_dataloader(self) -> Any:
+        loader = super().train_dataloader()
+        loader.collate_fn = self.collate
+        return loader
+
+    def collate(self, ids: list[int]) -> Any:
+        if len(self.towers.seen) == 4:
+            raise OSError("unreadable")
+        return collate(ids)
+
+
+def test_batch_that_failed_to_load_is_repeated(tmp_path: Path) -> None:
+    job = Job(11, 4)
+    saver = OnExceptionCheckpoint(tmp_path, "failed")
+    trainer = make_trainer(max_epochs=3)
+    trainer.callbacks.append(saver)  # type: ignore[attr-defined]
+    with pytest.raises(OSError, match="unreadable"):
+        trainer.fit(Failing(job))
+    module = Retriever(job)
+    make_trainer(max_epochs=3).fit(module, ckpt_path=saver.ckpt_path)
+    assert module.towers.seen == single_process(job).seen[4:]
 
 
 class Snapshots(Scheduled):
@@ -281,6 +328,12 @@ class WithoutAdapter(LightningModule):
         return self.towers.optimizer()
 
 
+class LateModule(WithoutAdapter):
+    def configure_optimizers(self) -> Any:
+        self.adapter = LightningAdapter(self)
+        return super().configure_optimizers()
+
+
 class LateData(LightningDataModule):
     def make_exchange(self) -> Exchange:
         return Exchange(Ring, LightningAdapter(self.trainer))  # type: ignore[arg-type]
@@ -305,6 +358,9 @@ def test_adapter_that_is_created_after_loading(tmp_path: Path) -> None:
     trainer.save_checkpoint(path)
     with pytest.raises(ContextError, match=r"before any LightningAdapter.*__init__ or setup\(\)"):
         make_trainer(max_epochs=3).fit(WithoutAdapter(), LateData(), ckpt_path=path)
+
+    with pytest.raises(ContextError, match="before any LightningAdapter"):
+        make_trainer(max_epochs=3).fit(LateModule(), LateData(), ckpt_path=path)
 
     module = WithoutAdapter()
     make_trainer(max_epochs=3).fit(module, EarlyData(), ckpt_path=path)

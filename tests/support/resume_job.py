@@ -104,7 +104,8 @@ def single_process(job: Job) -> Towers:
     sampler = global_batch_sampler(ids, ring, batch_size=job.num_samples, replicate=())
     towers = Towers()
     optimizer = towers.optimizer()
-    for _ in range(EPOCHS):
+    for epoch in range(EPOCHS):
+        sampler.set_epoch(epoch)
         (order,) = sampler
         for step in torch.tensor(order).split(job.batch_size * job.accumulate):
             optimizer.zero_grad()
@@ -174,10 +175,12 @@ def under_trainer(job: Job, path: Path, module_type: Any = Retriever, **options:
 
 
 def custom_loop(job: Job, exchange: Exchange, state: dict[str, Any], backward: Any) -> None:
-    """Train until the stop or the end, without calling ``set_epoch``."""
+    """Train until the stop or the end."""
     loader = state["loader"]
     optimizer = state["optimizer"]
     while state["epoch"] < EPOCHS:
+        if isinstance(loader, StatefulDataLoader):  # Fabric's wrapper does this for us.
+            loader.batch_sampler.set_epoch(state["epoch"])
         for batch in loader:
             queries, documents = state["model"](*batch)
             backward(exchange.join(our_loss(queries, documents, exchange) / job.accumulate))

@@ -74,3 +74,14 @@ def test_copies_are_equal_and_immutable(topology: Any) -> None:
             other.shape = (4,)
         with pytest.raises(FrozenInstanceError):
             del other.shape
+
+
+class NamedRing(Ring):
+    """A user's subclass."""
+
+
+def test_fitting_keeps_the_subclass() -> None:
+    unfitted = NamedRing(periodic=False)
+    fitted = simulate(3, lambda adapter: Exchange(unfitted, adapter).topology)
+    assert fitted == [NamedRing(3, periodic=False)] * 3
+    assert unfitted == NamedRing(periodic=False)

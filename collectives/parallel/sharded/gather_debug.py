@@ -61,7 +61,7 @@ def set_gather_debug_mode(mode: DebugMode, min_bytes: int = 2**20) -> None:
     Example:
         >>> from collectives.parallel import shard
         >>> def program(adapter):
-        ...     x = shard(torch.ones(1024, 1024), Exchange(Ring, adapter), {0: "ring"})
+        ...     x = shard(torch.ones(1024, 1024), Exchange(Ring(), adapter), {0: "ring"})
         ...     try:
         ...         torch.fft.rfft2(x)
         ...     except ValueError as error:

@@ -87,7 +87,7 @@ def local_map(
         >>> from collectives.parallel import full_tensor, shard
         >>> running_sum = local_map(lambda x: x.cumsum(0), in_dims=1, out_dims=1, check=True)
         >>> def program(adapter):  # x is sharded by rows, but each rank sums one whole column.
-        ...     x = shard(torch.ones(3, 2), Exchange(Ring, adapter), {0: "ring"})
+        ...     x = shard(torch.ones(3, 2), Exchange(Ring(), adapter), {0: "ring"})
         ...     return full_tensor(running_sum(x)).tolist()
         >>> simulate(2, program)[0]
         [[1.0, 1.0], [2.0, 2.0], [3.0, 3.0]]

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 import torch
 from torch import Tensor
+from torch.utils.data import DataLoader
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 from adapters.fabric import FabricAdapter
@@ -31,11 +32,12 @@ def single_process(dataset: Any) -> Tensor:
     optimizer = torch.optim.SGD(linear.parameters(), lr=0.1, momentum=0.9)
     ring = Exchange(Ring, RawDDPAdapter(alone=True))
     sampler = global_batch_sampler(dataset, ring, batch_size=16, replicate=())
-    for indices in [*sampler, *sampler, *sampler]:
-        x = dataset[indices]
-        optimizer.zero_grad()
-        (linear(x) - x.sin()).square().mean().backward()
-        optimizer.step()
+    for epoch in range(3):
+        sampler.set_epoch(epoch)
+        for x in DataLoader(dataset, batch_sampler=sampler):
+            optimizer.zero_grad()
+            (linear(x) - x.sin()).square().mean().backward()
+            optimizer.step()
     return linear.weight
 
 
