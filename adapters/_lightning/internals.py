@@ -1,4 +1,4 @@
-"""Wraps the private Lightning API. Only the opt-in strategies and callbacks need it.
+"""Wraps the private Lightning API. Only the opt-in features need it.
 
 If an attribute is read with a ``getattr`` default, the library still works on a Lightning release
 that doesn't have it.
@@ -22,6 +22,11 @@ def logger_step(trainer: Trainer) -> int:
     """Return the step number that Lightning uses to log the current training batch's metrics."""
     step: int = trainer.fit_loop.epoch_loop._batches_that_stepped  # private Lightning API
     return step
+
+
+def forget_training_loaders(trainer: Trainer) -> None:
+    """Make the fit loop set up its loaders again."""
+    trainer.fit_loop._combined_loader = None  # private Lightning API
 
 
 def validates_now(loop: EpochLoop) -> bool:

@@ -45,9 +45,10 @@ class Preemption(Callback):
     batches. A streaming dataset may run out early on one rank, which would then be blocked in one
     of Lightning's collectives.
 
-    As in plain Lightning, a loader without ``state_dict`` starts from the beginning when you
-    resume, accumulated gradients are lost, and a run that's stopped by SIGTERM exits with code 0.
-    On a single rank, this callback has no effect.
+    As in plain Lightning, a run that's stopped by SIGTERM exits with code 0. Unless you use
+    :func:`~collectives.global_batch_sampler`, a loader without ``state_dict`` starts from the
+    beginning when you resume, and accumulated gradients are lost. On a single rank, this callback
+    has no effect.
 
     If an exchange detects that a rank was lost, the DDP strategy's collectives return immediately,
     so that rank 0 can still save a checkpoint while handling the exception. If one of your own

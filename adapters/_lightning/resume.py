@@ -1,111 +1,123 @@
-"""Corrects a checkpoint's progress counters, so that ``global_batch_sampler`` resumes exactly.
+"""Tells ``global_batch_sampler`` where a resumed Trainer continues.
 
-Depending on when a checkpoint was saved, Lightning resumes in the wrong place:
-
-- After ``max_steps`` or ``should_stop``, it counts the epoch as finished and skips the rest.
-- At the end of an epoch, it may start the next one with the exhausted loader, and lose that epoch.
-- During gradient accumulation, it skips batches whose gradients were never applied.
-
-We only change the loaded copy of a checkpoint, and only if a loader saved that sampler's position.
-Lightning counts each epoch and batch four times, as it becomes ready, started, processed and
-completed. A batch's ``on_train_batch_end`` and an epoch's ``on_train_epoch_end`` run between the
-last two.
+The sampler follows the Trainer's counters rather than a loader's saved state, which is often
+missing or out of date. If a training loader uses the sampler, we add a record to the Trainer's
+checkpoints. We only correct the counters of a checkpoint that has one.
 """
 
 from __future__ import annotations
 
-from typing import Any
+from functools import partial
+from typing import TYPE_CHECKING
 
-from collectives._data.batch_sampler import STATE_KEY
-from collectives._utils.torch_internals import pytree, resume_from_snapshot
+from collectives._data.batch_sampler import STATE_KEY, GlobalBatchSampler
+from collectives._utils.overrides import override, restore
+from collectives._utils.reporting import rank_error
+from collectives._utils.torch_internals import resume_from_snapshot
+from collectives.errors import ContextError
 
-State = dict[str, Any]
+from . import internals
+from .progress import State, correct_progress
+from .trainer_state import flatten_loaders
 
-_STAGES = ("ready", "started", "processed", "completed")
+if TYPE_CHECKING:
+    from collections.abc import Callable
 
+    from .type_hints import FitLoop, Trainer
 
-def record_accumulation(checkpoint: State, accumulate_grad_batches: int) -> None:
-    """Save the number of batches per optimizer step, which may be different when we resume."""
-    for position in _find_positions(_find_loaders(checkpoint)):
-        position["accumulate"] = accumulate_grad_batches
-
-
-def correct_progress(checkpoint: State, accumulate_grad_batches: int) -> None:
-    """Make a checkpoint point at the first batch that its weights haven't been trained on."""
-    loaders = _find_loaders(checkpoint)
-    positions = _find_positions(loaders)
-    if not positions:
-        return
-    epochs = checkpoint["loops"]["fit_loop"]["epoch_progress"]
-    batches = checkpoint["loops"]["fit_loop"]["epoch_loop.batch_progress"]
-    count = batches["current"]["ready"]
-    epoch = epochs["current"]["started"] - 1
-    is_between_epochs = epochs["current"]["processed"] > epoch
-    has_batches_left = not batches["is_last_batch"] or batches["current"]["processed"] < count
-    our_loaders = list(filter(_find_positions, loaders))
-
-    if has_batches_left and (count > 0 or not is_between_epochs):
-        _set_counts(epochs, epoch, ("processed", "completed"))
-        if len(our_loaders) == len(loaders):  # We can't rewind other loaders.
-            # A checkpoint that's saved after fit returns doesn't record the accumulation.
-            accumulate = positions[0].get("accumulate", accumulate_grad_batches)
-            _rewind_to_optimizer_step(batches, accumulate)
-        # A loader is ahead of the Trainer if a batch failed to load, and is reset when fit returns.
-        for loader in our_loaders:
-            _move(loader, epoch, batches["current"]["ready"])
-    elif is_between_epochs or batches["current"]["completed"] < count:
-        _start_next_epoch(epochs, batches)
-        for loader in our_loaders:
-            loader.clear()  # StatefulDataLoader ignores an empty state.
-    else:
-        # Lightning still has to validate or end the epoch, but it asks for another batch first.
-        # With limit_train_batches, there would be one.
-        for loader in our_loaders:
-            _move(loader, epoch, count=None)
+Options = list[dict[str, int] | None]  # One entry per loader, or None for other samplers.
 
 
-def _move(loader: State, epoch: int, count: int | None) -> None:
-    """Put a loader after the epoch's first ``count`` batches, or at its end if that's None."""
-    resume_from_snapshot(loader)
-    for position in _find_positions(loader):
-        length = position["num_steps"]
-        position["epoch"] = epoch
-        position["step"] = length if count is None else count
-        if position["step"] > length > 0:  # Lightning cycles through the shorter of two loaders.
-            position["step"] %= length
+class SamplerPosition:
+    """Tracks whether a run has just loaded a checkpoint, and what was recorded in it."""
+
+    def __init__(self, trainer: Trainer) -> None:
+        self._trainer = trainer
+        self._is_resuming = False
+        self._saved_options: Options = []
+
+    def load(self, checkpoint: State) -> None:
+        """Correct the loaded copy of a checkpoint, before the Trainer restores its progress."""
+        self._is_resuming = True
+        self.reload_data()
+        loop = checkpoint.get("loops", {}).get("fit_loop", {})
+        record = loop.get("state_dict", {}).get(STATE_KEY)
+        if record is None:
+            return
+        self._saved_options = record["options"]
+        self._record(record["options"])  # The run may be saved again without training.
+        can_rewind = all(record["options"])  # Other loaders can't go back.
+        correct_progress(loop, record["accumulate_grad_batches"] if can_rewind else 1)
+        for loader in loop["state_dict"].get("combined_loader", []):
+            resume_from_snapshot(loader, STATE_KEY)
+
+    def reload_data(self) -> None:
+        """Drop any loaders that were started too early, e.g. by ``estimated_stepping_batches``."""
+        if self._is_resuming and any(_find_options(self._trainer)):
+            internals.forget_training_loaders(self._trainer)
+
+    def start_training(self) -> None:
+        """Raise an error if a sampler can't continue the checkpoint's epoch."""
+        for sampler in _find_samplers(self._trainer):
+            if not isinstance(sampler, GlobalBatchSampler):
+                continue
+            if self._trainer.ckpt_path is not None and not self._is_resuming:
+                raise rank_error(
+                    sampler.sampler.exchange,
+                    "global_batch_sampler",
+                    "the Trainer loaded its checkpoint before any LightningAdapter existed, so it"
+                    " may resume at the wrong batch",
+                    "Create the Exchange in __init__ or setup(), and resume from the same"
+                    " checkpoint.",
+                    kind=ContextError,
+                )
+            batches = self._trainer.fit_loop.epoch_loop.batch_progress
+            if self._is_mid_epoch() and not batches.is_last_batch:
+                sampler.check_options(self._saved_options)
+
+    def start_epoch(self) -> None:
+        """Record the current loaders' options in all future checkpoints."""
+        self._record(_find_options(self._trainer))
+
+    def start_batch(self) -> None:
+        """Let any later pass start from its beginning."""
+        self._is_resuming = False
+
+    def first_step(self, sampler: GlobalBatchSampler) -> int | None:
+        """Return the step that a training loader resumes at, or None if we aren't resuming it."""
+        if not self._is_resuming or sampler not in _find_samplers(self._trainer):
+            return None
+        if not self._is_mid_epoch():
+            return 0
+        batches = self._trainer.fit_loop.epoch_loop.batch_progress
+        if batches.is_last_batch:
+            # If Lightning still has to validate or end the epoch, it asks for a batch first.
+            return len(sampler) if batches.current.completed == batches.current.ready else 0
+        return batches.current.ready % len(sampler)  # Lightning cycles through a shorter loader.
+
+    def _is_mid_epoch(self) -> bool:
+        loop = self._trainer.fit_loop
+        epochs = loop.epoch_progress.current
+        has_batches = loop.epoch_loop.batch_progress.current.ready > 0
+        return self._is_resuming and epochs.started > epochs.processed and has_batches
+
+    def _record(self, options: Options) -> None:
+        # A callback's hook wouldn't do, since we remove our callback before fit returns.
+        restore(self._trainer.fit_loop, "on_save_checkpoint")
+        if any(options):
+            override(self._trainer.fit_loop, "on_save_checkpoint", partial(_add_record, options))
 
 
-def _rewind_to_optimizer_step(batches: State, accumulate: int) -> None:
-    """Repeat the batches since the last optimizer step, since a checkpoint has no gradients."""
-    num_applied = batches["current"]["processed"] // accumulate * accumulate
-    if num_applied < batches["current"]["ready"]:
-        _set_counts(batches, num_applied, _STAGES)
-        batches["is_last_batch"] = False
+def _add_record(options: Options, loop: FitLoop, get_state: Callable[[], State]) -> State:
+    record = {"options": options, "accumulate_grad_batches": loop.trainer.accumulate_grad_batches}
+    return {**get_state(), STATE_KEY: record}
 
 
-def _start_next_epoch(epochs: State, batches: State) -> None:
-    _set_counts(epochs, epochs["current"]["started"], _STAGES)
-    _set_counts(batches, batches["current"]["ready"], _STAGES)
-    batches["current"] = dict.fromkeys(_STAGES, 0)
-    batches["is_last_batch"] = False
+def _find_samplers(trainer: Trainer) -> list[object]:
+    loaders = flatten_loaders(trainer.train_dataloader)
+    return [getattr(loader, "batch_sampler", None) for loader in loaders]
 
 
-def _set_counts(progress: State, count: int, stages: tuple[str, ...]) -> None:
-    for stage in stages:
-        progress["total"][stage] += count - progress["current"][stage]
-        progress["current"][stage] = count
-
-
-def _find_loaders(checkpoint: State) -> list[State]:
-    loop = checkpoint.get("loops", {}).get("fit_loop", {})
-    loaders: list[State] = loop.get("state_dict", {}).get("combined_loader", [])
-    return loaders
-
-
-def _find_positions(state: object) -> list[State]:
-    """Return the samplers' state dicts. Their place in a loader's state depends on its workers."""
-    return list(filter(_is_position, pytree.tree_leaves(state, is_leaf=_is_position)))
-
-
-def _is_position(value: object) -> bool:
-    return isinstance(value, dict) and STATE_KEY in value
+def _find_options(trainer: Trainer) -> Options:
+    samplers = _find_samplers(trainer)
+    return [x.options if isinstance(x, GlobalBatchSampler) else None for x in samplers]

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from ..topology._group import Group
 
 _NAME = "global_batch_sampler"
-STATE_KEY = "global_batch_sampler"  # Identifies our part of a loader's state dict.
+STATE_KEY = "global_batch_sampler"  # Identifies our part of a checkpoint.
 _INDICES_PER_CHUNK = 2**14  # Enough to amortize NumPy's overhead, and few enough to stay in cache.
 
 
@@ -48,8 +48,8 @@ def global_batch_sampler(
     Pass it to a ``DataLoader`` as ``batch_sampler=``. Each rank gets a contiguous slice of every
     global batch, so all ranks take the same number of steps and no sample is repeated. The slices
     may differ in size by one, so use :func:`~collectives.nn.global_mean` instead of ``.mean()``.
-    With torchdata's ``StatefulDataLoader``, you can stop mid-epoch and resume on a different number
-    of ranks. See :doc:`/howto/resuming`.
+    You can stop mid-epoch and resume on a different number of ranks. Without a Lightning Trainer,
+    that takes torchdata's ``StatefulDataLoader``. See :doc:`/howto/resuming`.
 
     Lightning and Fabric keep this sampler instead of adding their own, and reshuffle it every
     epoch. In a custom training loop, call ``sampler.set_epoch(epoch)`` before every epoch.
@@ -183,6 +183,28 @@ class GlobalBatchSampler(Sampler[list[int]]):
         """Choose the order for the next pass. A Trainer uses its own epoch instead."""
         self.sampler.chosen_epoch = operator.index(epoch)
 
+    @property
+    def options(self) -> dict[str, int]:
+        """The options that decide which samples come before a given step."""
+        return {
+            "num_samples": len(self.sampler.dataset),
+            "batch_size": self.batch_size,
+            "shuffle": self.sampler.shuffle,
+            "seed": self.sampler.seed,
+        }
+
+    def check_options(self, saved: Sequence[object]) -> None:
+        """Raise an error unless an unfinished epoch was saved with this sampler's options."""
+        if self.options not in saved:
+            raise rank_error(
+                self.sampler.exchange,
+                _NAME,
+                f"the epoch began with {saved or 'another sampler'}, but now has {self.options}",
+                "Resuming would repeat some samples and skip others. Finish the epoch with the"
+                " saved options, and change them after that.",
+                kind=CheckpointError,
+            )
+
     def _find_replicas(self) -> Group:
         check_whole_job(self.sampler.exchange, _NAME)
         return find_replicas(self.sampler.exchange, self.sampler.replicate, _NAME)
@@ -259,50 +281,36 @@ class _Pass(Iterator[list[int]]):
                 " shuffle=False instead.",
             )
         self._epoch = order.latest_epoch = self._find_epoch()
+        step = order.exchange._adapter.first_step(self._sampler)
+        if step is not None:
+            self._step = step
         return self._sampler._batches(self._epoch, self._step)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the position, which is the same on all ranks."""
         return {
-            STATE_KEY: self._options(),
+            STATE_KEY: self._sampler.options,
             "epoch": self._find_epoch(),
             "step": self._step,
             "num_steps": len(self._sampler),
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Continue from a saved position, unless the Trainer or the user is in another epoch."""
+        """Continue from a saved position, unless the user has moved on to another epoch."""
+        if self._order.exchange._adapter.first_step(self._sampler) is not None:
+            return  # The Trainer's own counters are more reliable.
         if STATE_KEY not in state:
-            raise self._resume_error("another sampler")
+            self._sampler.check_options([])
         if self._order.given_epoch() not in (None, state["epoch"]):
             return
         is_over = state["step"] >= state["num_steps"]
-        if state[STATE_KEY] != self._options() and not is_over:
-            raise self._resume_error(str(state[STATE_KEY]))
+        if not is_over:
+            self._sampler.check_options([state[STATE_KEY]])
         self._epoch = self._order.latest_epoch = state["epoch"]
         self._order.is_used_up = True
         if self._order.counted_epoch is not None:  # The loader may go straight to the next pass.
             self._order.counted_epoch = state["epoch"] + 1
         self._step = len(self._sampler) if is_over else state["step"]
-
-    def _options(self) -> dict[str, int]:
-        """Return the options that decide which samples come before a given step."""
-        return {
-            "num_samples": len(self._order.dataset),
-            "batch_size": self._sampler.batch_size,
-            "shuffle": self._order.shuffle,
-            "seed": self._order.seed,
-        }
-
-    def _resume_error(self, saved: str) -> Exception:
-        return rank_error(
-            self._order.exchange,
-            _NAME,
-            f"the loader's position was saved with {saved}, but this sampler has {self._options()}",
-            "Resuming would repeat some samples and skip others. Finish the epoch with the saved"
-            " options, and change them after that.",
-            kind=CheckpointError,
-        )
 
     def _find_epoch(self) -> int:
         if self._epoch is not None:

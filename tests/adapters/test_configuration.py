@@ -188,6 +188,8 @@ def test_unloadable_exchange_in_a_datamodule() -> None:
             super().__init__()
             self.save_hyperparameters()
 
+        train_dataloader = Model.train_dataloader
+
     trainer = pl.Trainer(max_epochs=1, logger=False, enable_checkpointing=False, **QUIET)
     with pytest.raises(ArgumentError, match="'exchange' contains Exchange"):
         trainer.fit(Model(), datamodule=Data(Exchange(Graph.exponential, RawDDPAdapter())))

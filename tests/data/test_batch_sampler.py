@@ -282,7 +282,7 @@ def test_set_epoch_wins_over_the_saved_position() -> None:
 def test_options_can_only_change_between_epochs(change: dict[str, Any]) -> None:
     loader = make_loader(**change)
     loader.load_state_dict(state_after(2, make_loader()))
-    with pytest.raises(CheckpointError, match=r"saved with .*'batch_size': 4.*Finish the epoch"):
+    with pytest.raises(CheckpointError, match=r"began with .*'batch_size': 4.*Finish the epoch"):
         iter(loader)
 
     loader.load_state_dict(state_after(3, make_loader()))
@@ -294,7 +294,7 @@ def test_options_can_only_change_between_epochs(change: dict[str, Any]) -> None:
 def test_position_from_another_sampler() -> None:
     loader = make_loader()
     loader.load_state_dict(state_after(1, StatefulDataLoader(range(11), 4)))
-    with pytest.raises(CheckpointError, match="saved with another sampler"):
+    with pytest.raises(CheckpointError, match="began with another sampler"):
         iter(loader)
 
 

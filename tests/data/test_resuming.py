@@ -18,9 +18,10 @@ from torch.optim.lr_scheduler import StepLR
 from torch.utils.data import DataLoader
 from torchdata.stateful_dataloader import StatefulDataLoader
 
+from adapters._lightning.internals import logger_step
 from adapters.lightning import LightningAdapter, RankLocalStrategy
 from collectives import Exchange, Ring, global_batch_sampler
-from collectives.errors import ContextError
+from collectives.errors import CheckpointError, ContextError
 from tests.support.docs import ROOT, table
 from tests.support.releases import needs_exact_resume
 from tests.support.resume_job import (
@@ -224,6 +225,88 @@ def test_saving_again_right_after_resuming(name: str, tmp_path: Path) -> None:
         module = Scheduled(job)
         make_trainer(callbacks=SaveAtStart(path), max_epochs=3).fit(module, ckpt_path=path)
         assert module.towers.weights().equal(expected.towers.weights())
+
+
+class PlainLoader(Scheduled):
+    def train_dataloader(self) -> Any:
+        loader = super().train_dataloader()
+        return DataLoader(loader.dataset, batch_sampler=loader.batch_sampler, collate_fn=collate)
+
+
+class Warmup(Scheduled):
+    def configure_optimizers(self) -> Any:
+        assert self.trainer.estimated_stepping_batches == 9  # This starts the loader.
+        return super().configure_optimizers()
+
+
+class Mining(PlainLoader):
+    def on_train_start(self) -> None:
+        assert len(list(make_loader(self.job, self.exchange))) == 3
+
+
+@pytest.mark.sample("ranks=1-PlainLoader")
+@pytest.mark.parametrize("module_type", [PlainLoader, Warmup, Mining])
+@pytest.mark.ranks(
+    1, backend=None, timeout=120
+)  # Unlike pytest's process, a rank can fork workers.
+def test_position_comes_from_the_trainer(module_type: Any, tmp_path: Path) -> None:
+    job = Job(num_samples=11, batch_size=4, workers=int(module_type is Warmup))
+    expected = module_type(job)
+    trainer = make_trainer(callbacks=SaveEverywhere(tmp_path), max_epochs=3)
+    trainer.fit(expected)
+    for path in tmp_path.glob("train_*.ckpt"):
+        module = module_type(job)
+        resumed = make_trainer(max_epochs=3, limit_val_batches=0)
+        resumed.fit(module, ckpt_path=path)
+        assert module.towers.weights().equal(expected.towers.weights()), path.name
+        assert logger_step(resumed) == logger_step(trainer), path.name
+
+
+def test_record_outlasts_the_run(tmp_path: Path) -> None:
+    """Checkpoints contain this record, so its layout can't change."""
+    job = Job(num_samples=11, batch_size=4)
+    path = tmp_path / "stop.ckpt"
+    for resume in (None, path):  # The second run has nothing left to do.
+        trainer = make_trainer(max_steps=4)
+        module: Any = Scheduled(job)
+        trainer.fit(module, ckpt_path=resume)
+        trainer.validate(module, verbose=False)
+        trainer.save_checkpoint(path)
+    options = {"num_samples": 11, "batch_size": 4, "shuffle": True, "seed": 0}
+    record = torch.load(path)["loops"]["fit_loop"]["state_dict"]["global_batch_sampler"]
+    assert record == {"options": [options], "accumulate_grad_batches": 1}
+    module = Scheduled(job)
+    make_trainer(max_epochs=3).fit(module, ckpt_path=path)
+    assert module.towers.seen == single_process(job).seen[4:]
+
+
+def test_options_can_only_change_between_epochs(tmp_path: Path) -> None:
+    make_trainer(callbacks=SaveEverywhere(tmp_path), max_epochs=2).fit(PlainLoader(Job(11, 4)))
+    module = PlainLoader(Job(11, 6))
+    with pytest.raises(CheckpointError, match=r"began with .*'batch_size': 4.*Finish the epoch"):
+        make_trainer(max_epochs=3).fit(module, ckpt_path=tmp_path / "train_batch_end-1.ckpt")
+    for name in ("train_batch_end-2", "validation_end-2", "train_epoch_end-2"):
+        module = PlainLoader(Job(11, 6))
+        make_trainer(max_epochs=3).fit(module, ckpt_path=tmp_path / f"{name}.ckpt")
+        assert module.towers.seen == single_process(Job(11, 6)).seen[4:]
+
+
+class OtherSampler(Scheduled):
+    def train_dataloader(self) -> Any:
+        return StatefulDataLoader(range(11), batch_size=4, collate_fn=collate)
+
+
+def test_switching_from_another_sampler(tmp_path: Path) -> None:
+    job = Job(num_samples=11, batch_size=4)
+    make_trainer(callbacks=SaveEverywhere(tmp_path), max_epochs=2).fit(OtherSampler(job))
+    with pytest.raises(CheckpointError, match="began with another sampler"):
+        make_trainer(max_epochs=3).fit(
+            Scheduled(job), ckpt_path=tmp_path / "train_batch_end-1.ckpt"
+        )
+    for name in ("train_batch_end-2", "validation_end-2", "train_epoch_end-2"):
+        module = Scheduled(job)
+        make_trainer(max_epochs=3).fit(module, ckpt_path=tmp_path / f"{name}.ckpt")
+        assert module.towers.seen == single_process(job).seen[6:], name
 
 
 class TwoLoaders(Scheduled):

@@ -41,6 +41,14 @@ def single_process(dataset: Any) -> Tensor:
     return linear.weight
 
 
+def run_blocks(dataset: Any) -> dict[str, Any]:
+    namespace: dict[str, Any] = {"__name__": "guide", "dataset": dataset}
+    for language, code in docs.blocks(PAGE):
+        if language == "python":
+            exec(code, namespace)
+    return namespace
+
+
 @pytest.mark.slow
 def test_script(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
@@ -52,10 +60,7 @@ def test_script(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.ranks(3)
 def test_fewer_samples_than_ranks() -> None:
     dataset: Any = DATASET[:50]
-    namespace: dict[str, Any] = {"__name__": "guide", "dataset": dataset}
-    for language, code in docs.blocks(PAGE):
-        if language == "python":
-            exec(code, namespace)
+    namespace = run_blocks(dataset)
     torch.manual_seed(0)
     changes = {"training_step": namespace["training_step"]}
     module = type("Module", (namespace["Regression"],), changes)()
@@ -66,6 +71,20 @@ def test_fewer_samples_than_ranks() -> None:
     module.train_dataloader = lambda: loader
     make_runtime("Trainer", max_epochs=3, use_distributed_sampler=True).fit(module)
     torch.testing.assert_close(module.linear.weight, single_process(dataset))
+
+
+@pytest.mark.ranks(3)
+def test_logging() -> None:
+    dataset: Any = DATASET[:23]
+    namespace = run_blocks(dataset)
+    torch.manual_seed(0)
+    changes = {"validation_step": namespace["validation_step"]}
+    module = type("Module", (namespace["Regression"],), changes)()
+    sampler = global_batch_sampler(dataset, module.ring, batch_size=16, replicate=(), shuffle=False)
+    trainer = make_runtime("Trainer", use_distributed_sampler=True)
+    (logged,) = trainer.validate(module, DataLoader(dataset, batch_sampler=sampler), verbose=False)
+    expected = (module.linear(dataset) - dataset.sin()).square().mean()
+    assert logged["val_loss"] == pytest.approx(expected.item())
 
 
 class Regression(torch.nn.Linear):
