@@ -481,6 +481,7 @@ def loss_row(options: Arguments, odd: dict[str, Sequence[Odd]], *, is_sigmoid: b
             "output_dict": [Harmless(True)],
             "hard_negatives": [Harmless(tensor(n, 6, leaf=2), reference) for n in (0, 2)],
             "labels": [Error(lambda inputs: inputs.integers(6), "labels")],
+            "negative_labels": [Error(lambda inputs: inputs.integers(0), "without labels")],
             **odd,
         },
     )
