@@ -466,6 +466,10 @@ def features(*shape: int, then: Callable[[Tensor], Any] = lambda x: x) -> Argume
 
 def loss_row(options: Arguments, odd: dict[str, Sequence[Odd]], *, is_sigmoid: bool) -> Row:
     reference = partial(contrastive, is_sigmoid=is_sigmoid)
+    both_labels: Arguments = {
+        "labels": lambda inputs: inputs.integers(6),
+        "negative_labels": lambda inputs: inputs.integers(0),
+    }
     return Row(
         {"exchange": exchange_named(""), **features(6, 6), "logit_scale": 2.0, **options},
         {
@@ -481,7 +485,7 @@ def loss_row(options: Arguments, odd: dict[str, Sequence[Odd]], *, is_sigmoid: b
             "output_dict": [Harmless(True)],
             "hard_negatives": [Harmless(tensor(n, 6, leaf=2), reference) for n in (0, 2)],
             "labels": [Error(lambda inputs: inputs.integers(6), "labels")],
-            "negative_labels": [Error(lambda inputs: inputs.integers(0), "without labels")],
+            "labels, negative_labels": [Error(both_labels, "passed labels")],
             **odd,
         },
     )
