@@ -37,7 +37,7 @@ def _code_block(language: str, code: str) -> str:
 
 
 def _page_of_script(path: Path) -> Page:
-    """Render a script as a page, with its docstring as prose and the rest as a code block."""
+    """Render a script as a page: its docstring as prose, then its YAML config and its code."""
     source = path.read_text(encoding="utf-8")
     module = ast.parse(source)
     docstring = ast.get_docstring(module, clean=False)
@@ -50,6 +50,9 @@ def _page_of_script(path: Path) -> Page:
             paragraphs.append(_code_block("bash", textwrap.dedent(paragraph)))
         else:
             paragraphs.append(paragraph)
+    config = path.with_suffix(".yaml")
+    if config.exists():
+        paragraphs.append(_code_block("yaml", config.read_text(encoding="utf-8")))
     lines_after_docstring = source.splitlines()[module.body[0].end_lineno :]
     code = _code_block("python", "\n".join(lines_after_docstring))
     return Page(summary=paragraphs[0], text="\n\n".join([f"# {path.name}", *paragraphs, code]))
