@@ -47,13 +47,16 @@ def make_retriever(directory: Path) -> Retriever:
         "num_hidden_layers": 1,
     }
     torch.manual_seed(0)
-    BertModel(BertConfig(**sizes), add_pooling_layer=False).save_pretrained(directory)
+    # Lightning restores a checkpoint before applying `precision`, so float32 would round it.
+    encoder = BertModel(BertConfig(**sizes), add_pooling_layer=False).double()
+    encoder.config.save_pretrained(directory)  # The model's own method only writes on rank 0.
+    torch.save(encoder.state_dict(), directory / "pytorch_model.bin")
     # The texts have different lengths, so the padding depends on a rank's other samples.
     texts = [" + ".join([str(i)] * (1 + i % 3)) for i in range(NUM_FUNCTIONS)]
     functions = [f"def f():\n    '{text}'\n    return {text}\n" for text in texts]
     (directory / "functions.py").write_text("".join(functions), encoding="utf-8")
     options: Any = {"batch_size": 16, "chunk_size": 2, "source": str(directory)}
-    return Retriever(str(directory), Ring(), **options).double()
+    return Retriever(str(directory), Ring(), **options)
 
 
 def plain_loss(model: Retriever, samples: list[Sample]) -> Tensor:
