@@ -160,7 +160,7 @@ def check_runtimes(rank: int, world_size: int, directory: Path, **options: Any) 
     model: torch.nn.Module
     module = make_retriever(directory / str(rank))
     module.samples = module.samples[: world_size**2]  # A single global batch.
-    trainer = Trainer(max_epochs=1, barebones=True, **options)
+    trainer = Trainer(max_steps=1, limit_val_batches=0, barebones=True, **options)
     trainer.fit(module)
     check(module, world_size)
 
