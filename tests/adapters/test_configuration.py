@@ -10,7 +10,6 @@ from typing import Any
 import lightning.pytorch as pl
 import pytest
 import torch
-import yaml
 from lightning.fabric import Fabric
 from lightning.pytorch.cli import LightningCLI
 from lightning.pytorch.core import saving
@@ -33,6 +32,7 @@ from collectives import (
     read_checkpoint,
     restore_pickled,
 )
+from collectives.errors import ArgumentError
 from collectives.nn import ClipLoss, SigLipLoss
 from collectives.topology import Topology
 from tests.stored.models import TOPOLOGIES
@@ -116,7 +116,7 @@ def train_and_resume(directory: Path, extra: Any, logger: Any = CSVLogger) -> Pa
         )
         trainer.fit(model, ckpt_path=resume)
         trainer.save_checkpoint(path)
-    assert_close(model.weight, expected_weight(2))
+        assert_close(model.weight, expected_weight(epochs))
     return path
 
 
@@ -136,8 +136,7 @@ def test_topologies_and_losses_as_hyperparameters(
                 assert {loaded} == {argument}
     text = (tmp_path / "fitted_mesh/lightning_logs/version_0/hparams.yaml").read_text()
     assert "collectives.topology.mesh.Mesh" in text
-    logged = yaml.load(text, Loader=yaml.BaseLoader)["extra"]
-    assert (logged["shape"], logged["axes"]) == (["-1", "2"], ["data", "expert"])
+    assert "shape: !!python/tuple\n  - -1\n  - 2\n" in text
 
 
 @pytest.mark.slow
@@ -157,6 +156,32 @@ def test_exchanges_and_adapters_as_hyperparameters(kind: str, tmp_path: Path) ->
         assert loss(BATCH, BATCH, 2.0) == ClipLoss()(BATCH, BATCH, 2.0)
 
 
+class Ignoring(Model):
+    def __init__(self, extra: Any) -> None:  # noqa: ARG002
+        pl.LightningModule.__init__(self)
+        self.save_hyperparameters(ignore="extra")
+        self.weight = torch.nn.Parameter(torch.eye(2, dtype=torch.float64))
+        self.exchange = Exchange(Ring(), LightningAdapter(self))
+
+
+@pytest.mark.parametrize("kind", ["exchange", "adapter", "losses"])
+def test_unloadable_exchange_fails_before_the_first_step(kind: str, tmp_path: Path) -> None:
+    exchange = Exchange(partial(Ring), RawDDPAdapter())
+    adapter = RawDDPAdapter(partial(dist.new_group))
+    extra = {"exchange": exchange, "adapter": adapter, "losses": [ClipLoss(exchange)]}[kind]
+    options = {"logger": False, "enable_checkpointing": False, **QUIET}
+    trainer = pl.Trainer(max_epochs=1, **options)
+    with pytest.raises(ArgumentError, match=r"'extra' contains .*partial.*\(ignore='extra'\)"):
+        trainer.fit(Model(extra=extra))
+    assert trainer.global_step == 0
+
+    trainer = pl.Trainer(max_epochs=1, **options)
+    trainer.fit(Ignoring(extra))
+    trainer.save_checkpoint(tmp_path / "last.ckpt")
+    loaded = Ignoring.load_from_checkpoint(tmp_path / "last.ckpt", extra=extra)
+    assert_close(loaded.weight, expected_weight(1))
+
+
 @pytest.mark.ranks(2)
 def test_losses_with_a_group_as_hyperparameters(tmp_path: Path) -> None:
     mesh = torch.distributed.device_mesh.init_device_mesh("cpu", (2,))
@@ -171,7 +196,7 @@ def test_losses_with_a_group_as_hyperparameters(tmp_path: Path) -> None:
         trainer = make_runtime("Trainer", max_epochs=epochs)
         trainer.fit(model, ckpt_path=resume)
         trainer.save_checkpoint(path)
-    assert_close(model.weight, expected_weight(2))
+        assert_close(model.weight, expected_weight(epochs))
 
 
 @pytest.mark.slow
