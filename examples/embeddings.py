@@ -115,7 +115,7 @@ class Retriever(L.LightningModule):
         return self.make_loader(self.held_out, len(self.held_out))
 
     def make_loader(self, samples: list[Sample], batch_size: int) -> StatefulDataLoader:
-        # Lightning saves the loader's position, which means the same on any number of ranks.
+        # A plain DataLoader would resume too, but Lightning would warn that it can't.
         sampler = global_batch_sampler(
             samples, self.exchange, batch_size=batch_size, replicate=(), allow_empty=True
         )
