@@ -8,7 +8,7 @@ checkpoints. We only correct the counters of a checkpoint that has one.
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from collectives._data.batch_sampler import STATE_KEY, GlobalBatchSampler
 from collectives._utils.overrides import override, restore
@@ -96,7 +96,7 @@ class SamplerPosition:
         return batches.current.ready % len(sampler)  # Lightning cycles through a shorter loader.
 
     def _is_mid_epoch(self) -> bool:
-        loop = self._trainer.fit_loop
+        loop: Any = self._trainer.fit_loop
         epochs = loop.epoch_progress.current
         has_batches = loop.epoch_loop.batch_progress.current.ready > 0
         return self._is_resuming and epochs.started > epochs.processed and has_batches

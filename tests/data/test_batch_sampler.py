@@ -401,7 +401,7 @@ def test_fabric_counts_from_the_restored_epoch() -> None:
     saved.batch_sampler.set_epoch(5)
     resumed = make_loader()
     resumed.load_state_dict(state_after(1, saved))
-    loader = Fabric(accelerator="cpu").setup_dataloaders(resumed)
+    loader: Any = Fabric(accelerator="cpu").setup_dataloaders(resumed)
     first_batches = [next(iter(loader)) for _ in range(3)]
     assert first_batches == [batches_in(5)[1], batches_in(6)[0], batches_in(7)[0]]
 
