@@ -17,7 +17,16 @@ from torch.utils.data import DataLoader
 from adapters import fabric as fabric_adapters
 from adapters.lightning import LightningAdapter, RankLocalStrategy
 from adapters.raw_ddp import RawDDPAdapter
-from collectives import Exchange, Graph, Mesh, Ring, Schedule, independent_replicas, rank_local
+from collectives import (
+    Exchange,
+    Graph,
+    Mesh,
+    Ring,
+    Schedule,
+    global_batch_sampler,
+    independent_replicas,
+    rank_local,
+)
 from collectives.nn import ClipLoss
 from collectives.parallel import context_parallel, domain_parallel, full_tensor
 from tests.support.lightning_runners import make_runtime
@@ -212,3 +221,26 @@ def reference_loss(kind: str, trunk: Tensor, table: Tensor) -> Tensor:
         cross_entropy = nn.functional.cross_entropy
         return (cross_entropy(logits, labels) + cross_entropy(logits.T, labels)) / 2
     return (logits.tanh().sum(1) - 1).square().mean()
+
+
+class WithSampler(pl.LightningModule):
+    """Records its batches, of which there are three per epoch."""
+
+    def __init__(self, topology: Mesh) -> None:
+        super().__init__()
+        self.save_hyperparameters()
+        self.weight = torch.nn.Parameter(torch.ones(()))
+        self.exchange = Exchange(topology, LightningAdapter(self))
+        self.sampler = global_batch_sampler(range(11), self.exchange, batch_size=4, replicate=())
+        self.batches: list[list[int]] = []
+
+    def train_dataloader(self) -> Any:
+        dataset: Any = range(11)
+        return DataLoader(dataset, batch_sampler=self.sampler)
+
+    def training_step(self, batch: Tensor) -> Tensor:
+        self.batches.append(batch.tolist())
+        return self.weight.square()
+
+    def configure_optimizers(self) -> Any:
+        return torch.optim.SGD(self.parameters(), lr=0.1)

@@ -19,7 +19,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from adapters.lightning import LightningAdapter
 from adapters.raw_ddp import RawDDPAdapter
-from collectives import Exchange, Ring, restore_pickled
+from collectives import Exchange, Mesh, Ring, restore_pickled
 from collectives._utils import pickling
 from collectives.errors import CheckpointError
 from collectives.exchange import GroupAdapter
@@ -33,6 +33,7 @@ from tests.stored.models import (
     TOPOLOGIES,
     LightningNet,
     Run,
+    WithSampler,
     local_slice,
 )
 from tests.support.docs import ROOT
@@ -135,6 +136,10 @@ def test_converted_transformer() -> None:
     exchange.join(loss).backward()
     assert not private_globals(model)
     torch.testing.assert_close(pickle.loads(pickle.dumps(model))(**batch).loss, loss)
+
+
+def test_sampler_has_no_private_names() -> None:
+    assert private_globals(WithSampler(Mesh((-1,)))) == set()
 
 
 def test_permanent_names() -> None:

@@ -9,6 +9,7 @@ import re
 from pathlib import Path
 from typing import Any
 
+import lightning.pytorch as pl
 import pytest
 import torch
 import torch.distributed as dist
@@ -28,6 +29,7 @@ from tests.stored.models import (
     LightningNet,
     Run,
     WithHyperparameters,
+    WithSampler,
     local_slice,
     position,
     reference,
@@ -151,6 +153,18 @@ def test_hyperparameters(folder: Path) -> None:
         )
     assert saved.exchange._endpoint.settings == (Ring, adapter, "argument", None, False, True)
     assert saved.exchange.all_reduce(x) == 3
+
+
+@pytest.mark.filterwarnings("ignore:You're resuming from a checkpoint")
+@pytest.mark.parametrize("folder", FOLDERS[2:], ids=lambda path: path.name)
+def test_sampler(folder: Path) -> None:
+    path = folder / "sampler.ckpt"
+    batches = [[3, 2, 6, 7], [8, 4, 5, 9], [1, 0, 10]]
+    assert list(load(folder / "sampler.pt").sampler) == batches
+    model = WithSampler.load_from_checkpoint(path)
+    trainer = pl.Trainer(accelerator="cpu", logger=False, enable_checkpointing=False, max_epochs=1)
+    trainer.fit(model, ckpt_path=path)
+    assert model.batches == batches[1:]
 
 
 # ---- pickled models ------------------------------------------------------------------------------

@@ -6,6 +6,7 @@ files. Never rewrite or edit a released set, because it stands for files that us
 - ``files_1`` was written by commit 97cab684, with this script and ``models.py`` copied into its
   checkout. The exception is ``early_read_with_check.pt``, which is 22354adb's ``early_read.pt``.
 - ``files_2`` is the first set whose pickles use ``restore_pickled``.
+- ``files_3`` stores a topology's attributes by name, and adds ``global_batch_sampler``.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ import torch.distributed as dist
 from torch.multiprocessing.spawn import start_processes
 
 from adapters.raw_ddp import RawDDPAdapter
-from collectives import Exchange, Ring
+from collectives import Exchange, Mesh, Ring
 from tests.stored.models import (
     CHECKPOINT_KINDS,
     PICKLE_KINDS,
@@ -29,6 +30,7 @@ from tests.stored.models import (
     LightningNet,
     Run,
     WithHyperparameters,
+    WithSampler,
 )
 
 
@@ -42,6 +44,14 @@ def write_before_launch(directory: Path) -> None:
     # The model records where its rank was read, so keep this file's path out of that record.
     eval(compile("model.exchange.rank", "train.py", "eval"), {"model": model})
     torch.save(model, directory / "early_read.pt")
+
+
+def write_sampler(directory: Path) -> None:
+    model = WithSampler(Mesh((-1,)))
+    torch.save(model, directory / "sampler.pt")
+    trainer = pl.Trainer(accelerator="cpu", logger=False, enable_checkpointing=False, max_steps=1)
+    trainer.fit(model)
+    trainer.save_checkpoint(directory / "sampler.ckpt")
 
 
 def write_on_rank(rank: int, directory: Path, store: str) -> None:
@@ -76,6 +86,7 @@ def write_on_rank(rank: int, directory: Path, store: str) -> None:
 def write(directory: Path) -> None:
     directory.mkdir(exist_ok=True)
     write_before_launch(directory)
+    write_sampler(directory)
     with tempfile.TemporaryDirectory() as temporary:
         start_processes(write_on_rank, (directory, f"{temporary}/store"), nprocs=2)
 
