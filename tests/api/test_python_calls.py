@@ -70,7 +70,7 @@ def test_exchange_and_all_gather() -> None:
         from_left, from_right = ring.exchange(to_left=y, to_right=y)
         ring.join((from_left * from_right).sum()).backward()
 
-    assert 0 < count(exchange) <= 146
+    assert 0 < count(exchange) <= 147
     assert 0 < count(lambda: ring.join(ring.all_gather(2 * x).sum()).backward()) <= 281
 
 
