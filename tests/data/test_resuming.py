@@ -11,9 +11,11 @@ from typing import Any
 
 import pytest
 import torch
-from lightning.pytorch import Callback, LightningDataModule, LightningModule, Trainer
+import torch.distributed as dist
+from lightning.pytorch import Callback, LightningDataModule, LightningModule, Trainer, strategies
 from lightning.pytorch.callbacks import OnExceptionCheckpoint
 from torch import Tensor
+from torch.distributed.fsdp import fully_shard
 from torch.optim.lr_scheduler import StepLR
 from torch.utils.data import DataLoader
 from torchdata.stateful_dataloader import StatefulDataLoader
@@ -84,6 +86,33 @@ def test_resuming_under_rank_local_strategy(tmp_path: Path) -> None:
     first = run(train, job, 3, tmp_path)
     for size in (3, 2):
         check_results(job, first, run(train, job, size, tmp_path))
+
+
+class Sharded(Retriever):
+    def configure_model(self) -> None:
+        assert self.device_mesh is not None
+        fully_shard(self.towers, mesh=self.device_mesh["data_parallel"])
+
+    def configure_optimizers(self) -> Any:
+        assert self.trainer.estimated_stepping_batches > 0  # FSDP loads the checkpoint after this.
+        return super().configure_optimizers()
+
+    def on_train_end(self) -> None:
+        parameters: Any = self.towers.parameters()
+        weights = torch.cat([x.full_tensor().flatten() for x in parameters]).detach()
+        vars(self.towers)["weights"] = lambda: weights
+
+
+@needs_fork
+@pytest.mark.slow
+@pytest.mark.ranks(1, backend=None, timeout=120)
+def test_resuming_under_fsdp2(tmp_path: Path) -> None:
+    def train(job: Job, path: Path) -> Towers:
+        strategy = strategies.ModelParallelStrategy(dist.get_world_size(), tensor_parallel_size=1)
+        return under_trainer(job, path, Sharded, strategy=strategy)
+
+    first = run(train, Job(), 3, tmp_path)
+    check_results(Job(), first, run(train, Job(), 2, tmp_path))
 
 
 @needs_fork
