@@ -82,7 +82,11 @@ def train_single_process(model: Retriever, num_epochs: int) -> list[float]:
     def list_batches(adapter: Any) -> list[list[int]]:
         ring = Exchange(Ring, adapter)
         sampler = global_batch_sampler(model.samples, ring, batch_size=16, replicate=())
-        return [indices for _ in range(num_epochs) for indices in sampler]
+        batches: list[list[int]] = []
+        for epoch in range(num_epochs):
+            sampler.set_epoch(epoch)
+            batches += sampler
+        return batches
 
     optimizer = model.configure_optimizers()
     losses = []
