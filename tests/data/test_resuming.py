@@ -269,8 +269,14 @@ class Warmup(Scheduled):
 
 
 class Mining(PlainLoader):
+    """Makes extra passes, which must start from their beginning even after a resume."""
+
     def on_train_start(self) -> None:
         assert len(list(make_loader(self.job, self.exchange))) == 3
+
+    def on_train_batch_end(self, *_: object) -> None:
+        loader: Any = self.trainer.train_dataloader
+        assert len(list(loader)) == 3
 
 
 @pytest.mark.sample("ranks=1-PlainLoader")
