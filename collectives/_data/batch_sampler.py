@@ -70,8 +70,8 @@ def global_batch_sampler(
         The batch sampler. Its ``rank`` and ``num_replicas`` only count data-parallel replicas.
 
     Raises:
-        ArgumentError: If an argument is invalid. Also when iteration starts, if ``replicate`` is
-            missing, ``exchange`` only covers a subgroup, a rank would get an empty batch that you
+        ArgumentError: If an argument is invalid or ``replicate`` is missing. Also before the first
+            batch, if ``exchange`` only covers a subgroup, a rank would get an empty batch that you
             didn't allow, or a custom loop starts a second epoch without calling ``set_epoch``.
         CheckpointError: When resuming mid-epoch with a different dataset length, ``batch_size``,
             ``shuffle`` or ``seed``.
@@ -89,9 +89,14 @@ def global_batch_sampler(
     if not isinstance(cast("object", exchange), Exchange):
         raise ArgumentError(f"{_NAME}: expected an Exchange, got {exchange!r:.200}")
     if not isinstance(dataset, Sized) or isinstance(dataset, IterableDataset):
-        raise ArgumentError(f"{_NAME}: expected a map-style dataset, got {type(dataset).__name__}")
+        raise ArgumentError(
+            f"{_NAME}: expected a map-style dataset, got {type(dataset).__name__}. Shard an"
+            " iterable dataset yourself, and wrap its loader in even_steps."
+        )
     if not isinstance(cast("object", batch_size), Integral) or batch_size < 1:
         raise ArgumentError(f"{_NAME}: batch_size must be a positive int, got {batch_size!r}")
+    if replicate is None:
+        find_replicas(exchange, replicate, _NAME)  # Raises the error that explains the choice.
     order = _Order(dataset, exchange, replicate, bool(shuffle), operator.index(seed), allow_empty)
     return _create_sampler(order, int(batch_size), drop_last)
 
@@ -144,9 +149,13 @@ class GlobalBatchSampler(Sampler[list[int]]):
 
     sampler: _Order  # Frameworks call set_epoch on the attribute with this name.
 
-    def __init__(self, _: object = None, *, batch_size: int, drop_last: bool) -> None:
+    def __init__(self, injected: object = None, *, batch_size: int, drop_last: bool) -> None:
         self.batch_size = batch_size
         self.drop_last = drop_last
+        if injected is not None:
+            # The ranks are running by now. A Trainer's teardown would hide an error that's raised
+            # while it starts the loader's workers.
+            self._check_none_empty()
 
     def __reduce__(self) -> tuple[Any, ...]:
         return _create_sampler, (self.sampler, self.batch_size, self.drop_last)
@@ -214,7 +223,7 @@ class GlobalBatchSampler(Sampler[list[int]]):
         length = len(self.sampler.dataset)
         num_full, remainder = divmod(length, self.batch_size)
         replicas = self._find_replicas()
-        self._check_none_empty(remainder if len(self) > num_full else self.batch_size)
+        self._check_none_empty()
         permutation = Permutation(length, self.sampler.seed, epoch)
         steps_per_chunk = _INDICES_PER_CHUNK * len(replicas.ranks) // self.batch_size + 1
         step = first_step
@@ -231,8 +240,10 @@ class GlobalBatchSampler(Sampler[list[int]]):
             yield from indices.tolist()
             step = stop
 
-    def _check_none_empty(self, smallest_batch: int) -> None:
+    def _check_none_empty(self) -> None:
         """Raise an error now, rather than let ``collate_fn`` fail at the end of the epoch."""
+        remainder = len(self.sampler.dataset) % self.batch_size
+        smallest_batch = remainder if remainder and not self.drop_last else self.batch_size
         if smallest_batch < self.num_replicas and not self.sampler.allow_empty:
             raise rank_error(
                 self.sampler.exchange,

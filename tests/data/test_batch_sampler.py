@@ -188,7 +188,7 @@ def test_invalid_arguments() -> None:
     with pytest.raises(ArgumentError, match="expected an Exchange, got 4"):
         global_batch_sampler([1], 4, batch_size=1, replicate=())  # type: ignore[arg-type]
     with pytest.raises(ArgumentError, match="replicate= is required"):
-        list(make_sampler(replicate=None))
+        make_sampler(replicate=None)
 
 
 @pytest.mark.ranks(2)
@@ -383,6 +383,16 @@ def test_trainer_keeps_the_sampler() -> None:
     outputs = trainer.predict(module, make(drop_last=True))  # Prediction overrides drop_last.
     ids = gather_samples(outputs, module.ring, loader=trainer.predict_dataloaders)
     assert ids.tolist() == list(data)
+
+
+@pytest.mark.ranks(3)
+def test_trainer_with_workers_shows_the_error_for_an_empty_batch() -> None:
+    module = Recorder()
+    data: Any = range(10)
+    loader = DataLoader(data, batch_sampler=make_sampler(10, module.ring), num_workers=1)
+    trainer = make_runtime("Trainer", use_distributed_sampler=True, limit_val_batches=0)
+    with pytest.raises(ArgumentError, match="allow_empty=True"):
+        trainer.fit(module, loader)
 
 
 @pytest.mark.ranks(3)
