@@ -34,6 +34,7 @@ class SamplerPosition:
     def __init__(self, trainer: Trainer) -> None:
         self._trainer = trainer
         self._is_resuming = False
+        self._has_started = False
         self._saved_options: Options = []
 
     def load(self, checkpoint: State) -> None:
@@ -53,11 +54,14 @@ class SamplerPosition:
 
     def reload_data(self) -> None:
         """Drop any loaders that were started too early, e.g. by ``estimated_stepping_batches``."""
+        if self._has_started:  # The Tuner restored a checkpoint, and the loop needs its loaders.
+            return
         if self._is_resuming and any(_find_options(self._trainer)):
             internals.forget_training_loaders(self._trainer)
 
     def start_training(self) -> None:
         """Raise an error if a sampler can't continue the checkpoint's epoch."""
+        self._has_started = True
         for sampler in _find_samplers(self._trainer):
             if not isinstance(sampler, GlobalBatchSampler):
                 continue

@@ -13,7 +13,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from lightning.pytorch import Callback, LightningDataModule, LightningModule, Trainer, strategies
-from lightning.pytorch.callbacks import OnExceptionCheckpoint
+from lightning.pytorch.callbacks import BatchSizeFinder, OnExceptionCheckpoint
 from torch import Tensor
 from torch.distributed.fsdp import fully_shard
 from torch.optim.lr_scheduler import StepLR
@@ -324,6 +324,23 @@ def test_options_can_only_change_between_epochs(tmp_path: Path) -> None:
         module = PlainLoader(Job(11, 6))
         make_trainer(max_epochs=3).fit(module, ckpt_path=tmp_path / f"{name}.ckpt")
         assert module.towers.seen == single_process(Job(11, 6)).seen[4:]
+
+
+class LateFinder(BatchSizeFinder):
+    def on_fit_start(self, *_: object) -> None:
+        pass
+
+    def on_train_epoch_start(self, trainer: Trainer, module: LightningModule) -> None:
+        if trainer.current_epoch == 1:
+            self.scale_batch_size(trainer, module)
+
+
+def test_tuner_in_the_middle_of_a_run(tmp_path: Path) -> None:
+    module = PlainLoader(Job(11, 4))
+    vars(module)["batch_size"] = 4
+    options = {"default_root_dir": tmp_path, "limit_val_batches": 0}
+    make_trainer(max_epochs=3, callbacks=LateFinder(max_trials=1), **options).fit(module)
+    assert module.towers.seen[-3:] == single_process(Job(11, 4)).seen[-3:]
 
 
 class OtherSampler(Scheduled):
