@@ -326,6 +326,13 @@ def test_options_can_only_change_between_epochs(tmp_path: Path) -> None:
         assert module.towers.seen == single_process(Job(11, 6)).seen[4:]
 
 
+def test_overfitting_repeats_the_same_batch() -> None:
+    module = PlainLoader(Job(11, 4))
+    make_trainer(max_epochs=2, overfit_batches=1).fit(module)
+    first, second = module.towers.seen
+    assert first == second
+
+
 class LateFinder(BatchSizeFinder):
     def on_fit_start(self, *_: object) -> None:
         pass
