@@ -385,6 +385,8 @@ def test_trainer_keeps_the_sampler() -> None:
     assert ids.tolist() == list(data)
 
 
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore::UserWarning")  # Lightning advises on validation.
 @pytest.mark.ranks(3)
 def test_trainer_with_workers_shows_the_error_for_an_empty_batch() -> None:
     module = Recorder()
