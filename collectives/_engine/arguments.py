@@ -59,6 +59,17 @@ def have_storage(tensors: Sequence[Tensor]) -> bool:
     return True
 
 
+def validate_tensors(
+    communicator: Communicator, operation: str, tensors: list[Tensor]
+) -> list[Tensor]:
+    """Like :func:`validate_tensor` for each tensor, but without a Python call for each."""
+    if communicator.is_single_process or not are_plain(tensors):
+        return [validate_tensor(communicator, operation, x) for x in tensors]
+    for device, dtype in dict.fromkeys([(x.device, x.dtype) for x in tensors]):
+        check_device_and_dtype(communicator, operation, device, dtype)
+    return tensors
+
+
 def validate_tensor(communicator: Communicator, operation: str, x: Tensor) -> Tensor:
     """Check that a tensor can be sent, and return it as a plain ``Tensor``.
 

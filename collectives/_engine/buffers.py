@@ -47,7 +47,7 @@ def write_local_results(
         elif call.plan.aliased_passes and type(x) is Tensor and not x.is_inference():
             results[j] = _materialize(x).detach()
         else:
-            _copy(results[j], x)
+            copy_into(results[j], x)
     for j in call.routing.fills:
         if fill:
             results[j].fill_(fill)
@@ -66,13 +66,14 @@ def make_messages(
     for bucket in call.routing.buckets:
         first = bucket.indices[0]
         if bucket.receive and bucket.is_packed:
-            buffer = allocate([sum(bucket.sizes)], call.expected[first].dtype, call.device)
+            shape = (*bucket.rows, sum(bucket.sizes))
+            buffer = allocate(shape, call.expected[first].dtype, call.device)
         elif bucket.receive:
             buffer = results[first]
         elif bucket.is_packed:
-            buffer = cat([inputs[i].flatten() for i in bucket.indices])
+            buffer = _pack(bucket, inputs)
         elif protects_inputs and needs_snapshot(inputs[first]):
-            buffer = _copy(allocate(*call.sent[first], call.device), inputs[first])
+            buffer = copy_into(allocate(*call.sent[first], call.device), inputs[first])
         else:
             buffer = inputs[first]
         messages.append(Message(buffer, bucket.peer, bucket.receive))
@@ -87,18 +88,25 @@ def unpack_messages(call: Call, messages: Sequence[Message], results: list[Tenso
                 results[j] = result
 
 
+def _pack(bucket: Bucket, inputs: Sequence[Tensor]) -> Tensor:
+    """Copy a bucket's tensors into one buffer."""
+    if bucket.rows:
+        return cat([inputs[i].unsqueeze(-1).flatten(1) for i in bucket.indices], dim=1)
+    return cat([inputs[i].flatten() for i in bucket.indices])
+
+
 def _unstack(bucket: Bucket, buffer: Tensor) -> list[Tensor]:
     """Copy each tensor in a bucket into its own memory, using one op per distinct shape."""
     unbind: Any = torch.unbind_copy  # The type stub only covers the out= overload.
     results: list[Tensor] = []
     # If the exchange started in inference mode, its results should be inference tensors.
     with torch.inference_mode(buffer.is_inference()):
-        for flat, shape in zip(buffer.split(bucket.sizes), bucket.stacks, strict=True):
-            results += unbind(flat.view(shape))
+        for flat, shape in zip(buffer.split(bucket.sizes, -1), bucket.stacks, strict=True):
+            results += unbind(flat.view(bucket.rows + shape), len(bucket.rows))
     return results
 
 
-def _copy(target: Tensor, source: Tensor) -> Tensor:
+def copy_into(target: Tensor, source: Tensor) -> Tensor:
     """Copy into ``target`` and return it, even for packed dtypes that ``copy_`` can't handle."""
     if source.dtype.itemsize == 1:
         target.view(torch.uint8).copy_(source.view(torch.uint8))

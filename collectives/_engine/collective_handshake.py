@@ -48,7 +48,8 @@ def verify_collective(call: Call, handshake: Handshake, local_bits: Mapping[int,
         _report_wrong_size(call, handshake, any_route.outgoing)
     if not call.is_backward and loses_gradient(bits):
         raise lost_gradient_error(call.plan, bits, "one rank", "another")
-    handshake.merge_bits(bits)
+    if call.on_device_backend or call.is_backward:  # On the host, each rank has sent its own bits.
+        handshake.merge_bits(bits)
 
 
 def _report_wrong_size(call: Call, handshake: Handshake, payload: Payload) -> NoReturn:

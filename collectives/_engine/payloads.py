@@ -5,10 +5,11 @@ from __future__ import annotations
 import time
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, Any
 
 from .._network.transports.device import DeviceTransport
 from .buffers import make_messages, unpack_messages
+from .host_collective import post_on_host
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -26,7 +27,7 @@ class Payloads:
     """Manages the separate messages or the native collective for one run of a call.
 
     Attributes:
-        messages: One message per bucket. Empty for a native collective.
+        messages: One message per bucket.
         works: Handles for everything that has been posted but hasn't completed yet.
     """
 
@@ -35,7 +36,6 @@ class Payloads:
     ) -> None:
         self._call = call
         self._handshake = handshake
-        self._inputs = inputs
         self._results = results
         self._transport = call.communicator.connection.payload_transport(call.device)
         self._has_posted = False
@@ -61,13 +61,21 @@ class Payloads:
 
     def post(self) -> None:
         """Post everything that hasn't been posted yet."""
-        plan = self._call.plan
-        if not plan.native:
+        call = self._call
+        plan = call.routing.packed_plan
+        if plan is None:
             self._post_messages(self._unposted)
             return
-        transport = cast("DeviceTransport", self._transport)
-        post = partial(transport.post_collective, plan, self._inputs, self._results)
-        self._call_transport(post, self._handshake.deadline)
+        count = len(plan.receives)
+        buffers = [message.tensor for message in self.messages]
+        outputs = buffers[:count]
+        sources = buffers[count:] or outputs  # In a broadcast, only the root has sources.
+        transport: Any = self._transport
+        if call.on_device_backend:
+            post = transport.post_collective
+        else:
+            post = partial(post_on_host, transport, call.communicator, self._handshake.label)
+        self._call_transport(partial(post, plan, sources, outputs), self._handshake.deadline)
 
     def _post_messages(self, messages: Sequence[Message]) -> None:
         if not messages:
@@ -112,6 +120,7 @@ class Payloads:
         if self._has_posted or not isinstance(self._transport, DeviceTransport):
             return
         self._handshake.receive_after_failure()
+        # A native collective's buckets have this rank as their peer, so they're never posted here.
         messages = [x for x in self.messages if x.peer in self._handshake.received_bits]
         if messages:
             post = partial(self._transport.post_after_failure, messages, self._call.plan.ranks)

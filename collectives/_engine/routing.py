@@ -12,9 +12,18 @@ from .._protocol.checksum import CHECKSUM_BITS, Checksum
 from .._protocol.description import digest
 from .._protocol.dissemination import dissemination
 from .._protocol.envelope import Route, encode_description
-from .._protocol.messages import Payload, differentiable, local_copies, payloads_by_peer
+from .._protocol.messages import (
+    Payload,
+    differentiable,
+    group_by_dtype,
+    is_small,
+    local_copies,
+    make_bucket,
+    payloads_by_peer,
+)
 from .._protocol.plan import Spec
 from .._protocol.transport import eager_limit
+from .host_collective import peers_of
 from .statistics import Volume
 
 if TYPE_CHECKING:
@@ -39,12 +48,13 @@ class Routing(NamedTuple):
         device_links: The connections that NCCL sets up on first use, regardless of tensor shapes.
             These are the communicator for ``plan.ranks``, each peer and direction on that
             communicator, and each kind of native collective.
-        buckets: The messages sent after the envelopes.
+        buckets: The messages sent after the envelopes, or a native collective's inputs and outputs.
         copies: An (input, result) pair for each tensor that this rank sends to itself.
         fills: The results that have no sender.
         rounds: For a native collective, the routes for each round of envelopes.
         checksum: For a native ``all_to_all`` with uneven chunks, checks that every pair of ranks
             agrees on the splits.
+        packed_plan: For a native collective, the plan with only one transfer for each bucket.
     """
 
     routes: dict[int, Route]
@@ -59,6 +69,7 @@ class Routing(NamedTuple):
     fills: Sequence[int] = ()
     rounds: Sequence[Sequence[Route]] = ()
     checksum: Checksum | None = None
+    packed_plan: Plan | None = None
 
 
 def route_messages(
@@ -116,8 +127,10 @@ def route_native_collective(
     expected: Sequence[Spec],
     description: Description,
     native: Native,
+    *,
+    on_device_backend: bool,
 ) -> Routing:
-    """Set up the envelopes for a native collective. The backend moves the tensors."""
+    """Set up the envelopes and buckets for a native collective."""
     rank = where.rank
     ranks = plan.ranks or range(where.size)
     own_position = ranks.index(rank)
@@ -140,34 +153,66 @@ def route_native_collective(
 
     text = encode_description(description)
     is_backward = description.is_backward
-    rounds = []
-    for positions in dissemination(own_position, len(ranks)):
-        peers = [ranks[position] for position in positions]
-        rounds.append(
-            [Route(rank, x, payload, payload, text, is_backward=is_backward) for x in peers]
-        )
+    if on_device_backend:
+        peers_by_round = [[ranks[i] for i in x] for x in dissemination(own_position, len(ranks))]
+    else:  # Over the host, a message to a peer has to follow an envelope.
+        peers_by_round = [[peer for peer in ranks if peer != rank]]
+    rounds = [
+        [Route(rank, x, payload, payload, text, is_backward=is_backward) for x in peers]
+        for peers in peers_by_round
+    ]
 
+    groups = _group_leaves(plan, native, sent, expected)
+    sends_rows = native.name in ("reduce_scatter", "all_to_all")
+    receives_rows = native.name in ("all_gather", "all_to_all")
+    if has_splits:
+        sends_rows = receives_rows = True
+    buckets = [make_bucket(rank, x, expected, receive=True, has_rows=receives_rows) for x in groups]
+    is_root = all(send.peer == rank for send in plan.sends)
+    is_source = is_root or native.name != "broadcast"
+    if is_source:
+        buckets += [make_bucket(rank, x, sent, receive=False, has_rows=sends_rows) for x in groups]
+    firsts = [group[0] for group in groups]
+    packed_plan = plan.select(firsts, firsts)
+
+    sources, destinations = (1, 1) if on_device_backend else map(len, peers_of(plan, where))
     volume = Volume(
-        messages_sent=len(sent),
-        bytes_sent=sum(spec.nbytes for spec in sent),
-        bytes_received=sum(spec.nbytes for spec in expected),
+        messages_sent=destinations * len(groups),
+        bytes_sent=destinations * sum(spec.nbytes for spec in sent),
+        bytes_received=sources * sum(spec.nbytes for spec in expected),
     )
     # Track which variants of the collective have already made NCCL connect. Uneven chunks use a
     # different algorithm and empty tensors don't open any connections, so each variant counts as a
     # separate link.
     algorithm = (native, plan.ranks, has_splits, volume.bytes_received > 0)
-    only_sends = native.name == "reduce" and any(send.peer != rank for send in plan.sends)
+    only_sends = native.name == "reduce" and not is_root
     return Routing(
         routes={route.peer: route for routes in rounds for route in routes},
-        remote_sends=payload.indices,
+        remote_sends=payload.indices if is_source else (),
         differentiable_sends=differentiable_indices(sent),
         differentiable_receives=differentiable_indices(expected),
         none_grad_results=payload.indices if only_sends else (),
         volume=volume,
-        device_links=frozenset([plan.ranks, algorithm]),
+        device_links=frozenset([plan.ranks, algorithm] if on_device_backend else []),
+        buckets=buckets,
         rounds=rounds,
         checksum=checksum,
+        packed_plan=packed_plan,
     )
+
+
+def _group_leaves(
+    plan: Plan, native: Native, sent: Sequence[Spec], expected: Sequence[Spec]
+) -> list[list[int]]:
+    """Return the leaves that share each call to the backend. All ranks get the same answer."""
+    keys = {}
+    for i, (send, receive) in enumerate(zip(plan.sends, plan.receives, strict=True)):
+        # In an uneven all_to_all, a leaf that's small here may be large on another rank. Otherwise,
+        # the larger of its input and its result has the same size on all ranks.
+        is_unknown = native.name == "all_to_all" and send.splits
+        if is_small(sent[i]) and is_small(expected[i]) and not is_unknown:
+            keys[i] = (send.splits, receive.splits)
+    return group_by_dtype(range(len(sent)), sent, keys)
 
 
 def differentiable_indices(specs: Sequence[Spec]) -> tuple[int, ...]:

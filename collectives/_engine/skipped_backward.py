@@ -47,6 +47,8 @@ def watch_backward(
     tensors: Sequence[Tensor],
     receives: Sequence[int],
     outputs: Sequence[Tensor | None],
+    *,
+    is_one_way: bool = False,
 ) -> None:
     """Raise an error in any backward pass that reaches ``tensors`` but skips their exchange.
 
@@ -56,8 +58,9 @@ def watch_backward(
         tensors: Its inputs.
         receives: The indices of the results whose gradients will be sent back.
         outputs: The outputs of the autograd node that runs its backward.
+        is_one_way: See :class:`GradientFlow`. A native collective's ``receives`` don't show this.
     """
-    if not _needs_watch(call, receives):
+    if not _needs_watch(call, receives, is_one_way=is_one_way):
         return
     sent = [tensors[i] for i in call.routing.remote_sends if tensors[i].requires_grad]
     nodes = [x.grad_fn for x in outputs if x is not None and x.grad_fn is not None]
@@ -72,15 +75,17 @@ def watch_compiled_backward(call: Call, label: Label, node: Any) -> None:
         node.register_prehook(_Watch(call, label, [], roots=[node]).stop)
 
 
-def _needs_watch(call: Call, receives: Sequence[int]) -> bool:
+def _needs_watch(call: Call, receives: Sequence[int], *, is_one_way: bool = False) -> bool:
     plan = call.plan
-    for j in receives:
-        if plan.receives[j].peer not in (None, call.communicator.rank):
+    if not is_one_way:
+        for j in receives:
+            if plan.receives[j].peer not in (None, call.communicator.rank):
+                return False
+        if plan.native and plan.native.name != "broadcast":
             return False
     if plan.collective and not call.is_chained:
         return False  # All ranks use a function's result or none does, e.g. if it's only logged.
-    is_symmetric = plan.native and plan.native.name != "broadcast"
-    return not (is_symmetric or inside_backward() or forward_ad_active())
+    return not (inside_backward() or forward_ad_active())
 
 
 class _Watch:

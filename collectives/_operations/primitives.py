@@ -79,47 +79,36 @@ class Primitives:
         self.size = len(group.ranks)
         self.position = group.position
 
-        is_compiling = torch.compiler.is_compiling()
-        # In a compiled graph, plans are constants and can't contain dynamic shapes.
-        self._inputs: tuple[Spec, ...] = ()
-        if not is_compiling:
-            self._inputs = tuple(specs_of(leaves))
-
+        self._leaves = leaves
         self.on_device_backend = on_device_backend
         self.supports_native = (
             self.on_device_backend
             and len(leaf_indices) > 0
             and self.size > 1
             # Native collectives split along dim 0, but vmap would prepend a batch dimension.
-            and (is_compiling or not transforms_active())
+            and (torch.compiler.is_compiling() or not transforms_active())
         )
 
     def native(
         self,
         collective: Native,
         leaves: Leaves,
-        expected: Specs,
+        expected: Specs | None = None,
         *,
         root: int = 0,
         send_lengths: Lengths = (),
         receive_lengths: Lengths = (),
     ) -> WaitFn[Leaves]:
-        """Run one of the backend's own collectives on each leaf.
+        """Run a native collective on each leaf. By default, the results have the leaves' specs.
 
         ``send_lengths`` and ``receive_lengths`` become the ``splits`` of the inputs and the
         results, respectively (see :class:`Transfer`).
         """
-        peer = self._group.ranks[root]
-        tree = self._call_key.tree
-        sends = []
-        receives = []
-        for index in range(len(leaves)):
-            leaf = self._leaf_indices[index]
-            send_splits = tuple(send_lengths[index]) if send_lengths else ()
-            receive_splits = tuple(receive_lengths[index]) if receive_lengths else ()
-            sends.append(Transfer(peer, 0, leaf, tree, send_splits))
-            receives.append(Transfer(peer, 0, leaf, tree, receive_splits))
-        return self._run(tuple(sends), tuple(receives), leaves, expected, collective)
+        common = (self._group.ranks, root, self._leaf_indices, self._call_key.tree)
+        transfers = _transfers((root,), 1, *common)
+        sends = _with_splits(transfers, send_lengths)
+        receives = _with_splits(transfers, receive_lengths)
+        return self._run(sends, receives, leaves, expected, collective)
 
     def direct(
         self, chunks: Chunks, expected: ChunkSpecs, *, are_split: bool = False
@@ -219,12 +208,14 @@ class Primitives:
         sends: tuple[Transfer, ...],
         receives: tuple[Transfer, ...],
         tensors: Leaves,
-        expected: Specs,
+        expected: Specs | None,
         native: Native | None = None,
         *,
         aliased_passes: int = 0,
     ) -> WaitFn[Leaves]:
         call_key = self._call_key
+        # In a compiled graph, plans are constants and can't contain dynamic shapes.
+        shows_inputs = not torch.compiler.is_compiling() and tensors is not self._leaves
         plan = Plan(
             call_key.name,
             sends,
@@ -232,8 +223,8 @@ class Primitives:
             call_key.arguments,
             collective=True,
             native=native,
-            ranks=axis_ranks(self._group) if self.on_device_backend else (),
-            inputs=self._inputs,
+            ranks=axis_ranks(self._group) if self.on_device_backend or native else (),
+            inputs=tuple(specs_of(self._leaves)) if shows_inputs else (),
             aliased_passes=aliased_passes,
         )
         endpoint = self._endpoint
@@ -261,6 +252,13 @@ def _transfers(
             channel = direction * (other - position) % len(ranks)
         transfers += [Transfer(peer, channel, leaf, tree) for leaf in leaves]
     return tuple(transfers)
+
+
+def _with_splits(transfers: tuple[Transfer, ...], lengths: Lengths) -> tuple[Transfer, ...]:
+    if len(lengths) == 0:
+        return transfers
+    pairs = zip(transfers, lengths, strict=True)
+    return tuple([Transfer(x.peer, x.channel, x.leaf, x.tree, tuple(sizes)) for x, sizes in pairs])
 
 
 def completed(results: Leaves) -> WaitFn[Leaves]:

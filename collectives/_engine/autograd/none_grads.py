@@ -181,11 +181,14 @@ def replace_placeholders(
     The placeholders don't get a gradient, but they stay in the graph, because DDP and FSDP wait for
     the backward pass to reach the parameters they were computed from.
     """
-    tensors = [
-        torch.empty((), dtype=spec.dtype, device=device).expand(spec.shape)
-        for spec, device in zip(specs, devices, strict=True)
-    ]
-    if transforms_active() or forward_ad_active():
+    keys = list(zip(specs, devices, strict=True))
+    dummies = {
+        (spec, device): torch.empty((), dtype=spec.dtype, device=device).expand(spec.shape)
+        for spec, device in set(keys)
+    }
+    tensors = [dummies[key] for key in keys]
+    has_graph = any(x.requires_grad for x in placeholders)
+    if not has_graph or transforms_active() or forward_ad_active():
         return tensors
     return list(Replace.apply(tensors, *placeholders))  # type: ignore[no-untyped-call]
 
