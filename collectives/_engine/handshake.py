@@ -25,10 +25,10 @@ from .._utils.torch_internals import (
     inside_reentrant_checkpoint,
     running_node,
 )
-from .gradient_flow import NO_GRAD, loses_gradient, lost_gradient_error
+from .gradient_flow import NO_GRAD, loses_gradient, lost_gradient_error, select_by_bits, to_bits
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
+    from collections.abc import Container, Iterable, Mapping, Sequence
 
     from torch import Tensor
 
@@ -54,6 +54,8 @@ class Handshake:
             sent it.
         received_bits: The bits from each peer whose envelope has been verified. After a native
             collective's handshake, there's a single entry with the merged bits from all ranks.
+        channels_last: The indices of the results that peers sent in channels-last order.
+        received_bytes: The payload from each peer, if the plan's payloads can have any length.
     """
 
     def __init__(
@@ -66,6 +68,8 @@ class Handshake:
         self.deadline = self.timeout_start + timeout
         self.pending: dict[int, tuple[Route, bytes, int]] = {}
         self.received_bits: dict[int, int] = {}
+        self.channels_last: list[int] = []
+        self.received_bytes: dict[int, memoryview] = {}
         self._activity = call.communicator.activity
         self._sequence = call.communicator.sequence
         # The label shares this dict, which is filled in as each envelope is sent.
@@ -112,9 +116,16 @@ class Handshake:
         return Label(number, self._call.description, call_site, self._numbers, position)
 
     def send(
-        self, routes: Iterable[Route], bits: Mapping[int, int], inputs: Sequence[Tensor] = ()
+        self,
+        routes: Iterable[Route],
+        bits: Mapping[int, int],
+        inputs: Sequence[Tensor] = (),
+        channels_last: Container[int] = (),
     ) -> None:
-        """Send each route's peer an envelope with its gradient ``bits`` and any inline inputs."""
+        """Send each route's peer an envelope with its gradient ``bits`` and any inline inputs.
+
+        ``channels_last`` has the indices of the inputs whose memory is in that order.
+        """
         label = self.label
         host = self._call.communicator.connection.host_transport
         for route in routes:
@@ -124,7 +135,8 @@ class Handshake:
             number = self._numbers[peer] = self._sequence.count_envelope(peer)
             forward = self._forward_numbers.get(peer, self._pass_kind)
             key = make_key(forward, number, self._step, self._num_earlier)
-            header = route.header(key, label.number, self._position, bits[peer])
+            layouts = to_bits(route.outgoing.images, channels_last) if channels_last else 0
+            header = route.header(key, label.number, self._position, bits[peer], layouts)
             inline = [inputs[i] for i in route.outgoing.inline]
             host.send_envelope(peer, header, inline, label, is_async=self.is_async)
             self.pending[peer] = route, key, bits[peer]
@@ -186,7 +198,11 @@ class Handshake:
                 raise lost_gradient_error(call.plan, bits, receiver=there, sender=here)
             raise lost_gradient_error(call.plan, local_bits, receiver=here, sender=there)
         self.received_bits[peer] = bits
-        if route.inline_bytes:
+        if route.incoming.images:
+            self.channels_last += select_by_bits(route.incoming.images, route.layouts_of(envelope))
+        if route.has_any_length:
+            self.received_bytes[peer] = route.payload_of(envelope)
+        elif route.inline_bytes:
             data = BytesIO(envelope)
             data.seek(-route.inline_bytes, SEEK_END)
             for j in route.incoming.inline:

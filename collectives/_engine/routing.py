@@ -94,7 +94,14 @@ def route_messages(
     routes = {}
     for peer in sorted(outgoing.keys() | incoming.keys()):
         payloads = (outgoing.get(peer, nothing), incoming.get(peer, nothing))
-        routes[peer] = Route(rank, peer, *payloads, text, is_backward=description.is_backward)
+        routes[peer] = Route(
+            rank,
+            peer,
+            *payloads,
+            text,
+            is_backward=description.is_backward,
+            has_any_length=plan.has_any_length,
+        )
 
     buckets = [x for payload in (*outgoing.values(), *incoming.values()) for x in payload.buckets]
     device_links: list[object] = []

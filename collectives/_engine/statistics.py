@@ -42,6 +42,11 @@ class Statistics:
             self.seconds += seconds
             self.waited += waited
 
+    def add_bytes(self, sent: int, received: int) -> None:
+        """Count bytes that aren't in a call's ``Volume``, because they vary from run to run."""
+        self.bytes_sent += sent
+        self.bytes_received += received
+
     def add_wait(self, global_rank: int, seconds: float) -> None:
         """Count the time spent waiting for a peer to reach the same call."""
         self.waited_by_peer[global_rank] += seconds

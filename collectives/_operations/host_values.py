@@ -2,8 +2,8 @@
 
 The values are sent in CPU tensors, outside autograd, so reading them never synchronizes a device.
 
-:func:`all_reduce_max` takes a logarithmic number of rounds. :func:`min_and_max` and the three
-``gather_*`` functions are built on top of it. They involve every rank, unless you pass a ``group``
+:func:`all_reduce_max` takes a logarithmic number of rounds, or one in a small group. So do
+:func:`min_and_max` and the three ``gather_*`` functions. They involve every rank, unless you pass a ``group``
 to :func:`gather_integers` or :func:`gather_bytes`. Each call also sends its :class:`CallKey`, so
 ranks that pass different options get a mismatch error. :func:`transpose_sizes` is the all-to-all
 counterpart, and :func:`send_bytes` sends to neighbors.
@@ -12,6 +12,7 @@ counterpart, and :func:`send_bytes` sends to neighbors.
 from __future__ import annotations
 
 import json
+import struct
 from functools import lru_cache
 from itertools import accumulate, pairwise
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -21,6 +22,7 @@ import torch
 
 from .._engine import request
 from .._engine.arguments import MAX_DIMS
+from .._engine.byte_strings import send_in_envelopes
 from .._engine.call import prepare_call
 from .._protocol.dissemination import dissemination
 from .._protocol.plan import Plan, Spec, Transfer, spec_of
@@ -44,9 +46,8 @@ if TYPE_CHECKING:
 
 MAX_MESSAGE_BYTES = 16 << 20  # Size limit for one pytree's description and Python values.
 _CPU = torch.device("cpu")
-_LENGTH_BYTES = 8
-_FIRST_BLOCK_BYTES = 512  # Messages to a neighbor that fit in this block need only one exchange.
-_INLINE_BYTES = _FIRST_BLOCK_BYTES - _LENGTH_BYTES
+# Up to this many ranks, every pair swaps its values directly, which only takes one round.
+MAX_ONE_ROUND_RANKS = 8
 _MAX_EXTENT = 2**56  # If a tensor's sizes multiply to more than this, its strides could overflow.
 
 
@@ -75,17 +76,23 @@ def all_reduce_max(
 ) -> NDArray[Any]:
     """Return the elementwise maximum of an array across the ranks in a group."""
     exchange._endpoint.communicator.check_ready()
-    for plan in _plan_rounds(group.ranks, group.position, call_key):
+    is_direct = 1 < len(group.ranks) <= MAX_ONE_ROUND_RANKS
+    for plan in _plan_rounds(group.ranks, group.position, call_key, is_direct=is_direct):
         for received in _exchange_arrays(exchange, plan, [array] * len(plan.sends)):
             array = np.maximum(array, received)
     return array
 
 
 @lru_cache(maxsize=1024)
-def _plan_rounds(ranks: tuple[int, ...], position: int, call_key: CallKey) -> list[Plan]:
+def _plan_rounds(
+    ranks: tuple[int, ...], position: int, call_key: CallKey, *, is_direct: bool
+) -> list[Plan]:
     """Plan the rounds that get every rank's data to every other rank, directly or indirectly."""
+    rounds = dissemination(position, len(ranks))
+    if is_direct:
+        rounds = [[i for i in range(len(ranks)) if i != position]]
     plans = []
-    for positions in dissemination(position, len(ranks)):
+    for positions in rounds:
         transfers = tuple(Transfer(ranks[i], tree=call_key.tree) for i in positions)
         plans.append(Plan(call_key.name, transfers, transfers, call_key.arguments))
     return plans
@@ -177,6 +184,17 @@ def transpose_sizes(
     return received
 
 
+def swap_bytes(
+    exchange: ExchangeBase, call_key: CallKey, messages: Sequence[bytes], group: Group
+) -> list[bytes]:
+    """Send ``messages[i]`` directly to group rank i, and return the message from each rank."""
+    position = group.position
+    (plan,) = _plan_rounds(group.ranks, position, call_key, is_direct=True)
+    received = send_bytes(exchange, plan, [*messages[:position], *messages[position + 1 :]])
+    received.insert(position, messages[position])
+    return received
+
+
 @runs_on_host
 def gather_bytes(
     exchange: ExchangeBase, call_key: CallKey, message: bytes, group: Group | None = None
@@ -188,6 +206,8 @@ def gather_bytes(
         ExchangeError: Another rank announced a message that's too long.
     """
     group = group or full_group(exchange.topology, exchange.rank)
+    if 1 < len(group.ranks) <= MAX_ONE_ROUND_RANKS:
+        return swap_bytes(exchange, call_key, [message] * len(group.ranks), group)
     operation = call_key.operation
     _check_local_length(exchange, operation, message)
     (lengths,) = gather_integers(exchange, call_key, [len(message)], group)
@@ -220,53 +240,28 @@ def gather_json(
 def send_bytes(exchange: ExchangeBase, plan: Plan, messages: Sequence[bytes]) -> list[bytes]:
     """Send a message for each send in ``plan``, and return one for each receive. Lengths can vary.
 
-    The first exchange carries each message's length and its first bytes. A second exchange only
-    happens between pairs of ranks whose message didn't fit. A receive with no sender returns
+    The envelopes carry each message's length, and the message too if it fits. A second exchange
+    only happens between pairs of ranks whose message didn't. A receive with no sender returns
     ``b""``.
 
     Raises:
         ArgumentError: A message is too long.
         ExchangeError: Another rank announced a message that's too long.
     """
-    blocks = []
-    for message in messages:
-        _check_local_length(exchange, plan.operation, message)
-        header = len(message).to_bytes(_LENGTH_BYTES, "little")
-        block = header + message[:_INLINE_BYTES]
-        padded = block.ljust(_FIRST_BLOCK_BYTES, b"\0")
-        blocks.append(_to_array(padded))
-    any_block = np.empty(_FIRST_BLOCK_BYTES, dtype=np.uint8)
-    like = [any_block] * len(plan.receives)
-
-    lengths = []
-    received = []
-    for array in _exchange_arrays(exchange, plan, blocks, like):
-        block = array.tobytes()
-        header = block[:_LENGTH_BYTES]
-        prefix = block[_LENGTH_BYTES:]
-        length = int.from_bytes(header, "little")
-        _check_announced_length(exchange, plan.operation, length)
-        lengths.append(length)
-        received.append(prefix[:length])
-
-    long_sends = []
-    remainders = []
-    for index, message in enumerate(messages):
-        if len(message) > _INLINE_BYTES:
-            long_sends.append(index)
-            remainders.append(_to_array(message[_INLINE_BYTES:]))
-    long_receives = []
-    like = []
-    for index, length in enumerate(lengths):
-        if length > _INLINE_BYTES:
-            long_receives.append(index)
-            like.append(np.empty(length - _INLINE_BYTES, dtype=np.uint8))
-
+    _check_local_length(exchange, plan.operation, max(messages, key=len, default=b""))
+    try:
+        received, long_sends, long_receives = send_in_envelopes(exchange._endpoint, plan, messages)
+    except struct.error as error:
+        problem = "another rank sent a malformed description"
+        raise reject_metadata(exchange, plan.operation, problem) from error
     if long_sends or long_receives:
-        second_plan = plan.select(long_sends, long_receives)
-        arrays = _exchange_arrays(exchange, second_plan, remainders, like)
-        for index, array in zip(long_receives, arrays, strict=True):
-            received[index] += array.tobytes()
+        _check_announced_length(exchange, plan.operation, max(long_receives.values(), default=0))
+        second_plan = plan.select(long_sends, list(long_receives))
+        arrays = [_to_array(messages[i]) for i in long_sends]
+        like = [np.empty(length, dtype=np.uint8) for length in long_receives.values()]
+        arrays = _exchange_arrays(exchange, second_plan, arrays, like)
+        for j, array in zip(long_receives, arrays, strict=True):
+            received[j] = array.tobytes()
     return received
 
 

@@ -11,7 +11,7 @@ from types import ModuleType
 
 from collectives._engine import endpoint
 from collectives._network.transports import device, host
-from collectives._operations import algorithms
+from collectives._operations import algorithms, host_values
 from collectives._protocol import transport
 from collectives._runtime import store
 from collectives._utils import reporting
@@ -22,6 +22,7 @@ IS_ACTIVE = os.environ.get("LARGE_JOB") == "1"
 LOWERED: list[tuple[ModuleType, str, int]] = [
     (reporting, "MAX_WARNING_RANKS", 1),
     (algorithms, "MAX_DIRECT_RANKS", 1),
+    (host_values, "MAX_ONE_ROUND_RANKS", 1),
     (host, "MAX_FULL_MESH_SIZE", 1),
     (losses, "_MAX_RANKS_TO_GATHER_SUMS", 1),
     (transport, "_EAGER_BUDGET_BYTES", 256 << 10),  # Same eager limit on 4 ranks as on 1,024.
