@@ -158,6 +158,8 @@ class Columns:
         if spec := self._tensor_specs.get(layout):
             return spec, leaf
 
+        if is_batch and type(leaf) is list and is_value(leaf, depth=1):
+            return _to_rows(leaf, [], name + path, is_batch=True)  # Plain data can always be sent.
         unchecked = self._select_unchecked(leaf) if type(leaf) is list else leaf
         tensors = _checked_tensors(unchecked, name + path, self._exchange, is_batch=is_batch)
         spec, rows = _to_rows(leaf, tensors, name + path, is_batch=is_batch)

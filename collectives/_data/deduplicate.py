@@ -7,8 +7,8 @@ int64.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, KeysView
-from itertools import groupby
+from collections.abc import Iterable, Iterator, KeysView
+from itertools import chain, groupby
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -16,6 +16,7 @@ import numpy as np
 from numpy.typing import NDArray
 from torch import Tensor
 
+from .._operations.pytrees.flatten import has_only
 from .columns import SampleError
 
 ID_PER_ROW_HINT = (
@@ -119,7 +120,7 @@ def read_ids(ids: object) -> Vector:
     if isinstance(ids, str):
         raise SampleError(f"expected a list of ids, got {ids!r}", ID_PER_ROW_HINT)
     vectors = [np.empty(0, dtype=np.int64)]
-    for kind, group in groupby(_flatten(ids), type):
+    for kind, group in groupby(chain.from_iterable(_flatten(ids)), type):
         items = list(group)
         if kind is np.ndarray:
             vectors += items
@@ -129,19 +130,21 @@ def read_ids(ids: object) -> Vector:
     return np.concatenate(vectors)
 
 
-def _flatten(ids: Any) -> Iterator[Any]:
-    """Yield integers, strings, and vectors of signed integers."""
+def _flatten(ids: Any) -> Iterator[Iterable[Any]]:
+    """Yield groups of integers, strings, and vectors of signed integers."""
     if isinstance(ids, Tensor):
         # NumPy doesn't support bf16, so convert floats to a list. They're rejected below.
         ids = ids.tolist() if ids.is_floating_point() else ids.numpy(force=True)
     if type(ids) is np.ndarray and ids.dtype.kind == "i":
-        yield ids.flatten()  # Makes a copy, in case a generator reuses the same buffer.
+        yield [ids.flatten()]  # Makes a copy, in case a generator reuses the same buffer.
     elif type(ids) is int:
-        yield ids
+        yield [ids]
     elif isinstance(ids, (str, Path)):
-        yield str(ids)
+        yield [str(ids)]
     elif isinstance(ids, (np.ndarray, np.generic)):
         yield from _flatten(ids.tolist())
+    elif isinstance(ids, (list, tuple, range, KeysView)) and has_only(ids, (int, str)):
+        yield ids
     elif isinstance(ids, (list, tuple, range, KeysView, Iterator)):
         for item in ids:
             yield from _flatten(item)

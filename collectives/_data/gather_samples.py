@@ -18,7 +18,6 @@ List items can be *records* that contain tensors of any shape. Records are sent 
 
 from __future__ import annotations
 
-import json
 import math
 import warnings
 from collections import defaultdict
@@ -31,6 +30,7 @@ from torch import Tensor
 from .._operations.collective_call import CollectiveCall
 from .._operations.host_values import CallKey, gather_bytes
 from .._operations.pytrees.discovery import decode_tree, decode_values, encode_tree, encode_values
+from .._operations.pytrees.encoding import find_end
 from .._operations.pytrees.flatten import too_deep, unflatten
 from .._operations.pytrees.send import flatten_checked
 from .._operations.relay import relay_gather
@@ -426,9 +426,10 @@ def _gather_ids(local_ids: Vector, manifests: list[_SampleManifest], exchange: E
     """Concatenate the ids from all ranks."""
     if all(manifest.has_int64_ids for manifest in manifests):
         return _gather_tensor(torch.from_numpy(local_ids), exchange, dst=None).numpy()
-    lines = _gather_json_lines(json.dumps(local_ids.tolist()).encode(), exchange, dst=None)
-    ids = [key for line in lines for key in json.loads(line)]
-    examples = {type(key): key for key in ids}
+    ids: list[Any] = []
+    for message in _gather_messages(encode_values([local_ids.tolist()]), exchange, dst=None):
+        ids += cast("list[Any]", decode_values(exchange, NAME, message, count=1)[0])
+    examples = dict(zip(map(type, ids), ids, strict=True))
     if len(examples) > 1:
         problem = f"the ids mix integers and strings, such as {examples[int]} and {examples[str]!r}"
         raise SampleError(
@@ -515,7 +516,7 @@ def _report_differences(
 
 def _take(column: Column, rows: Vector) -> Column:
     if isinstance(column, list):
-        return [column[row] for row in rows.tolist()]
+        return list(map(column.__getitem__, rows.tolist()))
     index = torch.from_numpy(rows)
     if column.is_cpu and column.dim() > 1:  # index_select rejects 1-D tensors of uint16, etc.
         return column.index_select(0, index)  # Much faster, since it copies entire rows.
@@ -535,18 +536,25 @@ def _gather_tensor(rows: Tensor, exchange: Exchange, dst: int | None) -> Tensor:
     return relay_gather(exchange, NAME, rows, dst)
 
 
-def _gather_json_lines(line: bytes, exchange: Exchange, dst: int | None) -> list[bytes]:
-    """Gather one line of JSON from each rank. We send it as a tensor to avoid any size limit."""
-    payload = torch.frombuffer(bytearray(line + b"\n"), dtype=torch.uint8)
-    return _gather_tensor(payload, exchange, dst).numpy().tobytes().splitlines()
+def _gather_messages(message: bytes, exchange: Exchange, dst: int | None) -> list[bytes]:
+    """Gather one message from each rank. We send it as a tensor to avoid any size limit."""
+    payload = torch.frombuffer(bytearray(message), dtype=torch.uint8)
+    combined = _gather_tensor(payload, exchange, dst).numpy().tobytes()
+    messages = []
+    start = 0
+    while start < len(combined):
+        end = find_end(combined, start)
+        messages.append(combined[start:end])
+        start = end
+    return messages
 
 
 def _gather_list(local_rows: list[Any], exchange: Exchange, dst: int | None) -> list[Any]:
     """Concatenate the values or records from all ranks."""
     packed = pack(local_rows)
     flat = flatten_checked(exchange, NAME, packed)
-    lines = _gather_json_lines(encode_tree(packed, flat), exchange, dst)
-    trees = [decode_tree(exchange, NAME, line, placeholder=flat.spec) for line in lines]
+    messages = _gather_messages(encode_tree(packed, flat), exchange, dst)
+    trees = [decode_tree(exchange, NAME, message, placeholder=flat.spec) for message in messages]
     tensors = _gather_packed(flat.tensors, trees, exchange, dst)
     rows = []
     for tree in trees:
@@ -575,7 +583,8 @@ def _gather_packed(
     pieces = {}
     # Every rank has to participate in the gather for every dtype, even if it doesn't receive any
     # trees.
-    for kind in sorted(set(exchange.all_gather(list(local_tensors)))):
+    kinds = list(lengths) if dst is None else exchange.all_gather(list(local_tensors))
+    for kind in sorted(set(kinds)):
         is_cpu, dtype_name = kind
         dtype = getattr(torch, dtype_name.removeprefix("torch."))
         empty = torch.empty(0, dtype=dtype, device="cpu" if is_cpu else exchange.device)

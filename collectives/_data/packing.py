@@ -12,6 +12,7 @@ from __future__ import annotations
 import math
 from collections import Counter, defaultdict
 from collections.abc import Hashable
+from itertools import chain
 from typing import Any
 
 import numpy as np
@@ -51,6 +52,8 @@ def pack(rows: list[Any]) -> tuple[Any, ...]:
     The result starts with each row's position (``None`` for a single group), so that we can restore
     the order. The groups follow.
     """
+    if is_value(rows, depth=1):  # Without any tensors, there's nothing to pack.
+        return None, rows
     layouts = list(map(record_layout, rows))
     counts = Counter(layouts)
     indices: dict[Hashable, list[int]] = defaultdict(list)
@@ -71,7 +74,7 @@ def pack(rows: list[Any]) -> tuple[Any, ...]:
 
 def unpack(positions: Tensor | None, *groups: Any) -> list[Any]:
     """Invert :func:`pack`. Each returned tensor has its own storage."""
-    rows = [row for group in groups for row in _to_rows(group)]
+    rows = list(chain.from_iterable(map(_to_rows, groups)))
     return rows if positions is None else [rows[position] for position in positions.tolist()]
 
 

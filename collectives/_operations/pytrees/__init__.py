@@ -1,6 +1,7 @@
 """Converts an operation's pytree arguments to exchanges of tensors with known shapes.
 
 ``flatten``    flattens a pytree into tensors and Python values
+``encoding``   converts plain data to bytes and back
 ``discovery``  describes a pytree to a rank that doesn't know its structure or shapes
 ``send``       sends pytrees along a plan
 ``pending``    implements ``Pending``, the handle for an asynchronous exchange

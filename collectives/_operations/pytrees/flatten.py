@@ -20,13 +20,15 @@ For example, ``{"x": a, "name": "cat", "box": (b, None)}`` has the tensors ``[b,
 
 from __future__ import annotations
 
+import gc
 from collections import OrderedDict, defaultdict, deque, namedtuple
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from copy import deepcopy
 from dataclasses import fields, is_dataclass
 from enum import Enum
 from functools import cached_property, partial
+from itertools import chain, compress
 from pathlib import Path
+from types import NoneType
 from typing import Any, NamedTuple, cast
 
 import numpy as np
@@ -37,6 +39,7 @@ from ..._utils.compiler import disable_compile
 from ..._utils.reporting import Ranked, rank_error, see_docs
 from ..._utils.torch_internals import pytree, state_dict_metadata, with_metadata
 from ..._utils.values import to_builtin
+from .encoding import decode, encode
 
 Scalar = bool | int | float | str | Path
 Rows = list[Any] | tuple[Any, ...]
@@ -47,6 +50,9 @@ _ARRAY_SIGNATURE = "array"
 _DYNAMO_LISTS_ATTRIBUTES = torch.__version__ >= "2.13"
 _PATH_TYPE = type(Path())  # PosixPath or WindowsPath
 _NUMPY_SCALARS = (np.bool_, np.integer, np.float16, np.float32, np.float64, np.str_)
+# torch.export produces a SymInt for a dynamic size.
+_EXACT_SCALARS = (float, int, str, bool, _PATH_TYPE, torch.SymInt)
+_PLAIN_CONTAINERS = frozenset([list, tuple, dict])
 _STATIC_SCALARS = (str, bytes, int, float, np.generic, Enum, torch.dtype, Path)
 # Attributes that only record how an object was created, via Block[int](...) or as a BatchFeature.
 _IGNORED_ATTRIBUTES = ("__orig_class__", "skip_tensor_conversion")
@@ -97,6 +103,7 @@ class TreeSpec(NamedTuple):
 
 
 _TENSOR_SPEC = TreeSpec("", num_tensors=1)
+VALUE_SPEC = TreeSpec("value", num_values=1)
 
 
 class FlatTree(NamedTuple):
@@ -184,8 +191,12 @@ def check_rows(
                 raise ambiguity_error(node, path, _TUPLE_HINT)
         if spec.num_tensors and may_contain_records(node):
             raise ambiguity_error(node, path, _RECORDS_HINT)
+        # A tensor has an empty signature and doesn't need a check.
+        others = [(index, child) for index, child in spec.children if child.signature]
+        if not others:
+            return
         container = cast("Container", open_container(node))
-        for index, child_spec in spec.children:
+        for index, child_spec in others:
             key = container.keys[index] if container.keys else index
             child = container.children[index]
             check(child, child_spec, path=f"{path}[{key}]")
@@ -217,7 +228,8 @@ def may_contain_records(node: Any) -> bool:
     if not _is_unnamed_sequence(node):
         return False
     if not isinstance(node, tuple):
-        return not any(is_tensor_or_array(item) for item in node)
+        has_no_tensors = has_only(node, (dict, list, tuple, float, int, str, bool))
+        return has_no_tensors or not any(is_tensor_or_array(item) for item in node)
     if not all(isinstance(item, Mapping) for item in node):
         return False
     return all(set(item) == set(node[0]) for item in node)
@@ -254,7 +266,9 @@ def _has_only_columns(data: Any) -> bool:
 def _is_strings(data: object) -> bool:
     if not isinstance(data, (list, tuple)):
         return False
-    return all(isinstance(item, (str, Path)) for item in data)
+    if has_only(data, (str,)):
+        return True
+    return all(isinstance(item, (str, Path)) and _is_scalar(item) for item in data)
 
 
 def _has_strings(data: object) -> bool:
@@ -273,32 +287,64 @@ def is_value(node: object, depth: int = 0) -> bool:
     if type(node) is list:
         return _is_plain(node, depth)
     if type(node) is tuple and depth < MAX_DEPTH:
-        return all(isinstance(item, (str, Path)) and _is_scalar(item) for item in node)
+        return _is_strings(node)
     return _is_scalar(node)
 
 
+def has_only(items: Iterable[object], types: tuple[type, ...]) -> bool:
+    """Return whether the exact type of every item is in ``types``, without a Python loop."""
+    if torch.compiler.is_dynamo_compiling():
+        return all(type(item) in types for item in items)
+    return set(map(type, items)).issubset(types)
+
+
 def _is_plain(node: Any, depth: int) -> bool:
-    """Return whether a node is a scalar, ``None``, or a list, tuple or dict of plain data."""
-    if node is None or _is_scalar(node):
-        return True
+    """Return whether a node is a scalar, ``None``, or a list, tuple or dict of plain data.
+
+    This visits one level of the data at a time, so that all loops over items run in C.
+    """
+    if torch.compiler.is_dynamo_compiling():
+        return _is_plain_traceable(node, depth)
+    level = [node]
+    while True:
+        types = set(map(type, level))
+        scalar_types = types - _PLAIN_CONTAINERS
+        if not all(map(_is_scalar_type, scalar_types - {NoneType})):
+            return False
+        if types == scalar_types:
+            return True
+        if depth >= MAX_DEPTH:
+            return False
+        if scalar_types:
+            level = list(compress(level, map(_PLAIN_CONTAINERS.__contains__, map(type, level))))
+        # Open each container once. Otherwise, cycles would make the levels grow exponentially.
+        containers = dict(zip(map(id, level), level, strict=True))
+        # This returns all items, values and keys, except for keys that are known to be strings.
+        level = gc.get_referents(*containers.values())
+        depth += 1
+
+
+def _is_plain_traceable(node: Any, depth: int) -> bool:
+    """Like :func:`_is_plain`, but with a loop that Dynamo can trace."""
+    if type(node) not in (list, tuple, dict):
+        return node is None or _is_scalar(node)
     if depth >= MAX_DEPTH:
         return False
-    if type(node) is dict:
-        return _is_plain(list(node), depth) and _is_plain(list(node.values()), depth)
-    if type(node) not in (list, tuple):
-        return False
-    for item in node:  # noqa: SIM110 - Dynamo would evaluate all items of a generator.
-        if not _is_plain(item, depth + 1):
+    items = [*node, *node.values()] if type(node) is dict else node
+    for item in items:  # noqa: SIM110 - Dynamo would evaluate all items of a generator.
+        if not _is_plain_traceable(item, depth + 1):
             return False
     return True
 
 
 def _is_scalar(node: object) -> bool:
+    return _is_scalar_type(type(node))
+
+
+def _is_scalar_type(kind: type) -> bool:
     # Check the exact type, since a subclass such as an enum would silently arrive as its base
     # class.
-    is_builtin = type(node) in (bool, int, float, str, _PATH_TYPE)
-    is_dynamic_size = type(node) is torch.SymInt  # Produced by torch.export.
-    return is_builtin or is_dynamic_size or isinstance(node, _NUMPY_SCALARS)
+    return kind in _EXACT_SCALARS or issubclass(kind, _NUMPY_SCALARS)
 
 
 def _build(spec: TreeSpec, tensors: Iterator[Tensor], values: Iterator[object]) -> Any:
@@ -334,7 +380,7 @@ def _flatten_into(
         return TreeSpec("None")
     if is_value(tree, len(path)):
         values.append(tree)
-        return TreeSpec("value", num_values=1)
+        return VALUE_SPEC
     if is_tensor_or_array(tree):
         tensors.append(torch.from_numpy(tree.copy()))  # The array may be read-only or reversed.
         return TreeSpec(_ARRAY_SIGNATURE, num_tensors=1)
@@ -348,29 +394,29 @@ def _flatten_into(
     keys = node.keys
     order = list(range(len(node.children)))
     if keys:
-        order = sorted(order, key=lambda index: keys[index])
+        order = [index for _, index in sorted(zip(keys, order, strict=True))]
     children = []
     entries = []
-    num_tensors = 0
-    num_values = 0
+    first_tensor = len(tensors)
+    first_value = len(values)
     for index in order:
         key = keys[index] if keys else index
         child = node.children[index]
-        child_spec = _flatten_into(child, tensors, values, where, operation, (*path, key))
+        if isinstance(child, Tensor):  # Fast path: saves a call for most nodes.
+            tensors.append(child)
+            child_spec = _TENSOR_SPEC
+        else:
+            child_spec = _flatten_into(child, tensors, values, where, operation, (*path, key))
         children.append((index, child_spec))
-        num_tensors += child_spec.num_tensors
-        num_values += child_spec.num_values
         entry = child_spec.signature or "*"
-        if keys:
-            entry = f"{key}: {entry}"
-        entries.append(entry)
+        entries.append(f"{key}: {entry}" if keys else entry)
 
     kind = type(tree).__name__
     contents = ", ".join(entries)
     return TreeSpec(
         signature=f"{kind}{node.static}({contents})",
-        num_tensors=num_tensors,
-        num_values=num_values,
+        num_tensors=len(tensors) - first_tensor,
+        num_values=len(values) - first_value,
         build=node.build,
         children=tuple(children),
     )
@@ -424,13 +470,13 @@ def _cannot_flatten(
 
 def open_container(node: Any) -> Container | None:
     """Return a container's contents, or ``None`` if ``node`` isn't a container."""
+    kind = type(node)
+    # Most versions of Dynamo cannot read the attributes of an OrderedDict, so it uses the registry,
+    # which is slower.
+    if kind in (dict, OrderedDict) and not torch.compiler.is_dynamo_compiling():
+        return _open_state_dict(node) if state_dict_metadata(node) else _open_mapping(node)
     if _is_tensordict(node):
         return _open_tensordict(node)
-    kind = type(node)
-    # Most versions of Dynamo cannot read the attributes of an OrderedDict.
-    has_attributes = kind is OrderedDict and not torch.compiler.is_dynamo_compiling()
-    if has_attributes and state_dict_metadata(node):
-        return _open_state_dict(node)
     registry_key: Any = kind
     is_namedtuple = False
     if kind not in pytree.SUPPORTED_NODES:
@@ -466,7 +512,7 @@ def _open_state_dict(node: Mapping[str, Any]) -> Container:
     """
     items = without_shard_entries(node)
     names = list(items)
-    build = partial(_build_state_dict, names, shared_metadata(node))
+    build = partial(_build_state_dict, names, encode(shared_metadata(node)))
     return Container(list(items.values()), _format_keys(names), static="", build=build)
 
 
@@ -477,19 +523,27 @@ def is_shard_key(key: object) -> bool:
 
 def without_shard_entries(state_dict: Mapping[str, Any]) -> dict[str, Any]:
     """Return a state dict's items, except for those that record which shard it contains."""
+    if has_only(state_dict, (str,)) and not is_shard_key(" ".join(state_dict)):
+        return dict(state_dict.items())
     return {key: x for key, x in state_dict.items() if not is_shard_key(key)}
 
 
 @disable_compile
-def _build_state_dict(names: list[str], metadata: dict[str, Any], children: list[Any]) -> Any:
+def _build_state_dict(names: list[str], metadata: bytes, children: list[Any]) -> Any:
     items = dict(zip(names, children, strict=True))
-    return with_metadata(items, deepcopy(metadata))  # load_state_dict may write to the metadata.
+    # Each result needs its own copy of the metadata, because load_state_dict may write to it.
+    return with_metadata(items, decode(metadata))
 
 
 def shared_metadata(state_dict: object) -> dict[str, Any]:
     """Return the state dict metadata that's plain data and isn't specific to this rank."""
+    original = dict(state_dict_metadata(state_dict).items())
+    if has_only(original.values(), (dict,)) and _is_plain(original, depth=0):
+        names = set(chain.from_iterable(original.values()))
+        if names.isdisjoint(_RANK_LOCAL_METADATA_KEYS) and has_only([*original, *names], (str,)):
+            return original  # There's nothing to remove, so skip the loop over the modules.
     metadata = {}
-    for module, entries in state_dict_metadata(state_dict).items():
+    for module, entries in original.items():
         if _is_scalar(module) and isinstance(entries, dict):
             shared = [
                 key for key in entries if _is_scalar(key) and key not in _RANK_LOCAL_METADATA_KEYS
@@ -543,14 +597,7 @@ def _open_unregistered(node: Any) -> Container | None:
     """
     kind = type(node)
     if isinstance(node, Mapping):
-        names = list(node)
-        return Container(
-            children=list(node.values()),
-            keys=_format_keys(names),
-            static="",
-            build=lambda new_children: _build_mapping(kind, names, new_children),
-            unsendable=_other_attributes(node, names),
-        )
+        return _open_mapping(node, _other_attributes(node, list(node)))
     if isinstance(node, (tuple, list)):
         attributes = _other_attributes(node, [])
         return Container(children=list(node), keys=[], static="", build=kind, unsendable=attributes)
@@ -564,6 +611,18 @@ def _open_unregistered(node: Any) -> Container | None:
             unsendable=_other_attributes(node, names),
         )
     return None
+
+
+def _open_mapping(node: Mapping[Any, Any], unsendable: Sequence[str] = ()) -> Container:
+    kind = type(node)
+    names = list(node)
+    return Container(
+        children=list(node.values()),
+        keys=_format_keys(names),
+        static="",
+        build=lambda new_children: _build_mapping(kind, names, new_children),
+        unsendable=unsendable,
+    )
 
 
 def _build_mapping(kind: type[Any], names: list[object], children: list[Any]) -> Any:
