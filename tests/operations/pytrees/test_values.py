@@ -17,7 +17,8 @@ from typing import Any
 
 import numpy as np
 import pytest
-from torch import nn
+import torch
+from torch import Tensor, nn
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Ring, gather_samples
@@ -195,6 +196,20 @@ def test_lists_are_reduced_like_single_numbers(op: Any, extra: float) -> None:
         assert repr(exchange.all_reduce(numbers, op)) == repr(expected)
 
     simulate(2, program)
+
+
+@pytest.mark.slow
+def test_export_keeps_a_broadcast_size_dynamic() -> None:
+    exchange = alone()
+
+    class Model(nn.Module):
+        def forward(self, x: Tensor) -> Tensor:
+            (rows,) = exchange.broadcast([x.shape[0]], 0)
+            return x * rows
+
+    dynamic_shapes = ({0: torch.export.Dim("rows")},)
+    exported = torch.export.export(Model(), (torch.ones(3),), dynamic_shapes=dynamic_shapes)
+    assert exported.module()(torch.ones(5)).tolist() == [5] * 5
 
 
 # ---- what's rejected -----------------------------------------------------------------------------
