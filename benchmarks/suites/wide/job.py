@@ -1,0 +1,98 @@
+"""Defines a row of the wide benchmark, and the inputs and wrappers that multiple rows use."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from functools import cache
+from typing import Any, NamedTuple
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from collectives import Exchange
+
+Side = Callable[[Any], object]
+Inputs = Callable[[int], Any]
+
+_POOL_SIZE = 2**21
+
+
+class Job(NamedTuple):
+    """Two implementations that return the same result.
+
+    Args:
+        inputs: Maps a step number to the argument for both sides. This call isn't timed.
+        ours: The implementation that uses this library.
+        rival: The implementation in plain PyTorch.
+    """
+
+    inputs: Inputs
+    ours: Side
+    rival: Side
+
+
+Jobs = dict[
+    str, Callable[[Exchange], Job]
+]  # Each function builds a job from an Exchange on a Ring.
+
+
+def always(value: object) -> Inputs:
+    """Use the same input in every step."""
+    return lambda _: value
+
+
+def with_backward(job: Job, exchange: Exchange | None = None) -> Job:
+    """Add the backward pass to a job that maps a tensor to a tensor.
+
+    Pass the Exchange that our side uses, if any, so that it can call ``join``.
+    """
+
+    def both_passes(side: Side, x: Tensor, join: bool) -> tuple[Tensor, Tensor | None]:
+        x = x.detach().requires_grad_()
+        result = side(x)
+        assert isinstance(result, Tensor)
+        if join and exchange is not None:
+            result = exchange.join(result)
+        values = result.detach()
+        result.backward(values)  # A constant gradient would pass the check even if misrouted.
+        return values, x.grad
+
+    return Job(
+        job.inputs,
+        ours=lambda x: both_passes(job.ours, x, join=True),
+        rival=lambda x: both_passes(job.rival, x, join=False),
+    )
+
+
+def new_shape(step: int, rows: int, columns: int) -> tuple[int, int]:
+    """Return a shape of at least ``(rows, columns)`` that no other step has."""
+    lap, position = divmod(step, 64)
+    # Visit the row counts out of order, so that every round gets both small and large ones.
+    return rows + position * 37 % 64, columns + lap
+
+
+def shared_generator(step: int) -> torch.Generator:
+    """Return a generator that produces the same values on every rank."""
+    return torch.Generator().manual_seed(step)
+
+
+def random_view(shape: Sequence[int]) -> Tensor:
+    """Return a random tensor without allocating, so that preparing many steps is cheap."""
+    return _pool()[: math.prod(shape)].view(*shape)
+
+
+@cache
+def _pool() -> Tensor:
+    return torch.randn(_POOL_SIZE)
+
+
+def images(layout: torch.memory_format) -> Tensor:
+    """Return 4 MiB of activations."""
+    return torch.randn(4, 64, 64, 64).contiguous(memory_format=layout)
+
+
+def on_source(value: object) -> object:
+    """Return ``value`` on rank 0 and ``None`` on the other ranks."""
+    return value if dist.get_rank() == 0 else None
