@@ -17,6 +17,9 @@ from torch import Tensor
 from . import messages
 from .direct import Map, differentiable
 
+# PyTorch's type stub wrongly says that this returns None.
+_split_and_copy: Callable[..., Any] = torch.split_with_sizes_copy
+
 # ---- Neighbors -----------------------------------------------------------------------------------
 
 
@@ -42,6 +45,14 @@ def shift_any_shape(x: Tensor) -> Tensor:
     return shift(x, shape=shift(torch.tensor(x.shape)).tolist())
 
 
+def from_both_neighbors(x: Tensor) -> tuple[Tensor, Tensor]:
+    """Send a tensor to both neighbors, and return the tensors from the left and right."""
+    from_left = torch.empty_like(x)
+    from_right = torch.empty_like(x)
+    messages.wait_for(start_shift(x, from_left) + start_shift(x, from_right, offset=-1))
+    return from_left, from_right
+
+
 shift_with_grad = differentiable(shift, adjoint=partial(shift, offset=-1))
 
 
@@ -53,13 +64,6 @@ def all_reduce(x: Tensor) -> Tensor:
     result = x.clone()
     dist.all_reduce(result)
     return result
-
-
-def all_gather(x: Tensor) -> Tensor:
-    """Concatenate equal-sized tensors from all ranks."""
-    result = x.new_empty(dist.get_world_size(), *x.shape)
-    dist.all_gather(list(result.unbind()), x)
-    return result.flatten(0, 1)
 
 
 def all_gather_any_length(x: Tensor) -> Tensor:
@@ -74,9 +78,25 @@ def all_gather_list(items: list[Any]) -> list[Any]:
     return [item for one_list in lists for item in one_list]
 
 
-def all_to_all(x: Tensor, sizes: list[int], received_sizes: list[int]) -> Tensor:
-    """Send ``sizes[i]`` rows to rank i and receive ``received_sizes[i]`` rows from it."""
-    result = x.new_empty(sum(received_sizes), *x.shape[1:])
+def gather(x: Tensor) -> Tensor | None:
+    """Concatenate equal-sized tensors on rank 0, and return ``None`` on the other ranks."""
+    if dist.get_rank() != 0:
+        dist.gather(x, dst=0)
+        return None
+    result = x.new_empty(dist.get_world_size(), *x.shape)
+    dist.gather(x, list(result.unbind()), dst=0)
+    return result.flatten(0, 1)
+
+
+def all_to_all(
+    x: Tensor, sizes: list[int] | None = None, received_sizes: list[int] | None = None
+) -> Tensor:
+    """Send ``sizes[i]`` rows to rank i and receive ``received_sizes[i]`` rows from it.
+
+    By default, the chunks are equal-sized.
+    """
+    rows = len(x) if received_sizes is None else sum(received_sizes)
+    result = x.new_empty(rows, *x.shape[1:])
     dist.all_to_all_single(result, x.contiguous(), received_sizes, sizes)
     return result
 
@@ -96,7 +116,14 @@ def scatter(x: Tensor) -> Tensor:
     return result
 
 
+def _reduce_scatter(x: Tensor) -> Tensor:
+    return messages.reduce_scatter(x.contiguous())
+
+
 all_reduce_with_grad = differentiable(all_reduce, adjoint=all_reduce)
+all_to_all_with_grad = differentiable(all_to_all, adjoint=all_to_all)
+all_gather_with_grad = differentiable(messages.all_gather, adjoint=_reduce_scatter)
+reduce_scatter_with_grad = differentiable(_reduce_scatter, adjoint=messages.all_gather)
 
 
 # ---- Layouts -------------------------------------------------------------------------------------
@@ -109,14 +136,14 @@ def in_channels_last(function: Map, x: Tensor) -> Tensor:
 
 def flatten(tensors: Mapping[str, Tensor]) -> Tensor:
     """Copy tensors with the same dtype into one buffer."""
-    return torch.cat([x.reshape(-1) for x in tensors.values()])
+    return torch.cat([x.flatten() for x in tensors.values()])
 
 
 def unflatten(flat: Tensor, like: Mapping[str, Tensor]) -> dict[str, Tensor]:
     """Undo :func:`flatten`, giving each tensor its own memory."""
-    chunks = flat.split_with_sizes([x.numel() for x in like.values()])
+    chunks = _split_and_copy(flat, [x.numel() for x in like.values()])
     pairs = zip(like.items(), chunks, strict=True)
-    return {key: chunk.view(x.shape).clone() for (key, x), chunk in pairs}
+    return {key: chunk.view_as(x) for (key, x), chunk in pairs}
 
 
 def through_flat_buffer(

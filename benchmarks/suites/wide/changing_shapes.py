@@ -15,11 +15,23 @@ from collectives.nn import ClipLoss, ring_attention
 
 from ...baselines import by_hand, direct, plain
 from ..halos import DIMS, add_halo, fold_halo
-from .job import Job, Jobs, new_shape, random_view, with_backward
+from .job import Job, Jobs, new_shape, random_length, random_view, with_backward
 
 
 def _shift(ring: Exchange) -> Job:
     return Job(lambda step: random_view(new_shape(step, 16, 32)), ring.shift, plain.shift)
+
+
+def _tokens(_step: int) -> Tensor:
+    return random_view((random_length(200, 264), 64))
+
+
+def _shift_any_length(ring: Exchange) -> Job:
+    return Job(_tokens, partial(ring.shift, shapes="discover"), plain.shift_any_shape)
+
+
+def _gather_any_length(ring: Exchange) -> Job:
+    return Job(_tokens, ring.all_gather, plain.all_gather_any_length)
 
 
 def _experts(ring: Exchange) -> Job:
@@ -66,7 +78,7 @@ def _clip(ring: Exchange) -> Job:
 def _attention(ring: Exchange) -> Job:
     def rival(qkv: Tensor) -> Tensor:
         by_token = qkv[1:].movedim(3, 0)
-        gathered = by_hand.AllGather.apply(by_token.flatten(1).contiguous())
+        gathered = plain.all_gather_with_grad(by_token.flatten(1).contiguous())
         key, value = gathered.unflatten(1, by_token.shape[1:]).movedim(0, 3)
         return scaled_dot_product_attention(qkv[0], key, value)
 
@@ -80,6 +92,8 @@ def _attention(ring: Exchange) -> Job:
 
 JOBS: Jobs = {
     "`shift`, new shapes": _shift,
+    '`shift(shapes="discover")`, varying lengths': _shift_any_length,
+    "`all_gather`, varying lengths": _gather_any_length,
     "`all_to_all` for experts, new shapes": _experts,
     "`halo_exchange`, new shapes, backward": _halo,
     "`ClipLoss`, new shapes, backward": _clip,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 from functools import cache
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 import torch
 import torch.distributed as dist
@@ -13,6 +13,7 @@ from torch import Tensor
 
 from collectives import Exchange
 
+T = TypeVar("T")
 Side = Callable[[Any], object]
 Inputs = Callable[[int], Any]
 
@@ -73,9 +74,9 @@ def new_shape(step: int, rows: int, columns: int) -> tuple[int, int]:
     return rows + position * 37 % 64, columns + lap
 
 
-def shared_generator(step: int) -> torch.Generator:
-    """Return a generator that produces the same values on every rank."""
-    return torch.Generator().manual_seed(step)
+def random_length(low: int, high: int) -> int:
+    """Return a length in ``range(low, high)``. It differs across ranks and eventually repeats."""
+    return int(torch.randint(low, high, ()))
 
 
 def random_view(shape: Sequence[int]) -> Tensor:
@@ -93,6 +94,6 @@ def images(layout: torch.memory_format) -> Tensor:
     return torch.randn(4, 64, 64, 64).contiguous(memory_format=layout)
 
 
-def on_source(value: object) -> object:
+def on_source(value: T) -> T | None:
     """Return ``value`` on rank 0 and ``None`` on the other ranks."""
     return value if dist.get_rank() == 0 else None

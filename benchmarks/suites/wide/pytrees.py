@@ -91,10 +91,41 @@ def _gather_sample_records(ring: Exchange) -> Job:
     return Job(always([records[i : i + 50] for i in range(0, len(records), 50)]), ours, rival)
 
 
+def _reduce_metrics(ring: Exchange) -> Job:
+    def rival(metrics: dict[str, Tensor]) -> object:
+        stacked = torch.stack(list(metrics.values()))
+        dist.all_reduce(stacked)
+        means = map(Tensor.clone, stacked.div_(ring.size).unbind())
+        return dict(zip(metrics, means, strict=True))
+
+    metrics = {f"metric {index}": torch.rand(()) for index in range(20)}
+    return Job(always(metrics), lambda metrics: ring.all_reduce(metrics, "mean"), rival)
+
+
+def _shift_weights(ring: Exchange) -> Job:
+    def rival(weights: dict[str, Tensor]) -> object:
+        return plain.unflatten(plain.shift(plain.flatten(weights)), weights)
+
+    return Job(always(_weights(100)), ring.shift, rival)
+
+
+def _broadcast_config(ring: Exchange) -> Job:
+    def rival(config: Record) -> object:
+        objects = [on_source(config)]
+        dist.broadcast_object_list(objects, 0)
+        return objects[0]
+
+    config = {"run": f"run {ring.rank}", "lr": 3e-4, "layers": [64, 128, 256], "resume": None}
+    return Job(always(config), lambda config: ring.broadcast(on_source(config), 0), rival)
+
+
 JOBS: Jobs = {
+    "`shift`, dict of 100 tensors": _shift_weights,
+    "`all_reduce`, dict of 20 metrics": _reduce_metrics,
     "`all_reduce`, dict of 200 gradients": _reduce_gradients,
     "`broadcast`, state dict of 300 tensors": _broadcast_state_dict,
     "`broadcast`, batch of tokens and mask": _broadcast_batch,
+    "`broadcast`, Python config": _broadcast_config,
     "`all_reduce`, Python float": _reduce_float,
     "`all_gather`, list of 10,000 floats": _gather_floats,
     "`all_gather`, list of 1,000 records": _gather_records,

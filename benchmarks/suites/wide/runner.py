@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import os
 import time
 from collections.abc import Iterator, Sequence
@@ -20,13 +19,19 @@ from collectives import Exchange, Ring
 
 from ...harness import run_ranks
 from ..exchange import TRANSPORTS
-from . import changing_shapes, pause, pytrees, tensors
+from . import changing_shapes, layers, pause, pytrees, tensors, training
 from .job import Job, Jobs, Side
 
-JOBS: Jobs = {**tensors.JOBS, **pytrees.JOBS, **changing_shapes.JOBS}
+JOBS: Jobs = {
+    **tensors.JOBS,
+    **pytrees.JOBS,
+    **changing_shapes.JOBS,
+    **layers.JOBS,
+    **training.JOBS,
+}
 TITLES = [*JOBS, pause.TITLE]
 
-SECONDS_PER_ROW = 0.6
+SECONDS_PER_ROW = 0.7
 _TARGET_ROUNDS = 15
 _MIN_ROUNDS = 3
 _CHECKED_STEPS = 2  # The second step uses whatever the first one cached.
@@ -121,7 +126,7 @@ def _time_job(job: Job, inputs: Iterator[object], seconds: float) -> Timing:
         timing = Timing(*_slowest_rank([ours, rival]))
         rounds.append(timing)
         spent += calls * sum(timing)
-        calls = math.ceil(seconds / _TARGET_ROUNDS / sum(timing)) or 1
+        calls = max(1, round(seconds / _TARGET_ROUNDS / sum(timing)))
     ours_by_round, rival_by_round = zip(*rounds, strict=True)
     return Timing(median(ours_by_round), median(rival_by_round))
 
