@@ -31,7 +31,7 @@ JOBS: Jobs = {
 }
 TITLES = [*JOBS, pause.TITLE]
 
-SECONDS_PER_ROW = 0.7
+SECONDS_PER_ROW = 0.5
 _TARGET_ROUNDS = 15
 _MIN_ROUNDS = 3
 _CHECKED_STEPS = 2  # The second step uses whatever the first one cached.
@@ -68,10 +68,13 @@ def measure(
     seconds: float = SECONDS_PER_ROW,
 ) -> Results:
     """Time the given rows in each setting, for about ``seconds`` each."""
-    return {
-        setting: run_ranks(setting.ranks, _measure_on_rank, titles, setting.transport, seconds)[0]
-        for setting in settings
-    }
+    results = {}
+    for setting in settings:
+        ranks, transport = setting
+        start = time.monotonic()
+        results[setting] = run_ranks(ranks, _measure_on_rank, titles, transport, seconds)[0]
+        print(f"  {transport}, {ranks} ranks: took {time.monotonic() - start:.0f} s", flush=True)
+    return results
 
 
 def _measure_on_rank(titles: Sequence[str], transport: str, seconds: float) -> dict[str, Timing]:
