@@ -1,8 +1,8 @@
 """Sends channels-last tensors in the order they have in memory, instead of converting them twice.
 
-The sender views such a tensor's memory as a contiguous tensor with the same shape, and sets a bit in
-the envelope. The receiver sees that bit and restores the strides. Layouts can differ across ranks,
-so a rank that doesn't pass any channels-last tensor itself converts its results to contiguous.
+The sender views such a tensor's memory as a contiguous tensor with the same shape, and sets a bit
+in the envelope. The receiver sees that bit and restores the strides. Layouts can differ across
+ranks, so a rank that doesn't pass any channels-last tensor converts its results to contiguous.
 """
 
 from __future__ import annotations

@@ -2,17 +2,18 @@
 
 The values are sent in CPU tensors, outside autograd, so reading them never synchronizes a device.
 
-:func:`all_reduce_max` takes a logarithmic number of rounds, or one in a small group. So do
-:func:`min_and_max` and the three ``gather_*`` functions. They involve every rank, unless you pass a ``group``
-to :func:`gather_integers` or :func:`gather_bytes`. Each call also sends its :class:`CallKey`, so
-ranks that pass different options get a mismatch error. :func:`transpose_sizes` is the all-to-all
-counterpart, and :func:`send_bytes` sends to neighbors.
+:func:`all_reduce_max`, :func:`min_and_max` and the three ``gather_*`` functions take one round in a
+small group, and a logarithmic number in a larger one. They involve every rank, unless you pass a
+``group``. Each call also sends its :class:`CallKey`, so ranks that pass different options get a
+mismatch error. :func:`transpose_sizes` is the all-to-all counterpart, and :func:`send_bytes` sends
+to neighbors.
 """
 
 from __future__ import annotations
 
 import json
 import struct
+from collections import Counter
 from functools import lru_cache
 from itertools import accumulate, pairwise
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -70,13 +71,18 @@ class CallKey(NamedTuple):
         return format_call(self.name, self.arguments)
 
 
+def is_small_group(group: Group) -> bool:
+    """Return whether a group has peers, but few enough for every pair to talk directly."""
+    return 1 < len(group.ranks) <= MAX_ONE_ROUND_RANKS
+
+
 @runs_on_host
 def all_reduce_max(
     exchange: ExchangeBase, group: Group, call_key: CallKey, array: NDArray[Any]
 ) -> NDArray[Any]:
     """Return the elementwise maximum of an array across the ranks in a group."""
     exchange._endpoint.communicator.check_ready()
-    is_direct = 1 < len(group.ranks) <= MAX_ONE_ROUND_RANKS
+    is_direct = is_small_group(group)
     for plan in _plan_rounds(group.ranks, group.position, call_key, is_direct=is_direct):
         for received in _exchange_arrays(exchange, plan, [array] * len(plan.sends)):
             array = np.maximum(array, received)
@@ -206,7 +212,7 @@ def gather_bytes(
         ExchangeError: Another rank announced a message that's too long.
     """
     group = group or full_group(exchange.topology, exchange.rank)
-    if 1 < len(group.ranks) <= MAX_ONE_ROUND_RANKS:
+    if is_small_group(group):
         return swap_bytes(exchange, call_key, [message] * len(group.ranks), group)
     operation = call_key.operation
     _check_local_length(exchange, operation, message)
@@ -270,15 +276,16 @@ def check_allocation(
     exchange: ExchangeBase, operation: str, specs: Sequence[Spec], devices: Sequence[torch.device]
 ) -> None:
     """Abort the group if the tensors announced by other ranks could never fit on their devices."""
-    for spec in specs:
+    counts = Counter(zip(specs, devices, strict=True))  # A state dict has few distinct shapes.
+    for spec, _ in counts:
         if not _is_possible_shape(spec.shape):
             problem = f"another rank announced a tensor with an impossible shape, {spec.shape[:8]}"
             raise reject_metadata(exchange, operation, problem)
-    for device in set(devices):
+    for device in {device for _, device in counts}:
         needed = 0
-        for spec, spec_device in zip(specs, devices, strict=True):
+        for (spec, spec_device), count in counts.items():
             if spec_device == device:
-                needed += spec.nbytes
+                needed += count * spec.nbytes
         capacity = total_memory(device)
         if needed > capacity:
             raise reject_metadata(

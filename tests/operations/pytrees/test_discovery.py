@@ -621,13 +621,13 @@ def test_length_of_python_values_is_bounded(
     operation: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def program(adapter: Adapter) -> None:
-        getattr(Exchange(Ring, adapter), operation)("x" * 2000)
+        getattr(Exchange(Ring, adapter), operation)("x" * 300_000)  # More than an envelope holds.
 
     monkeypatch.setattr(host_values, "MAX_MESSAGE_BYTES", 1000)
     with pytest.raises(ArgumentError, match="limited to 1000 bytes"):
         simulate(2, program)
     monkeypatch.setattr(host_values, "_check_local_length", lambda *_: None)
-    with pytest.raises(ExchangeError, match="announced a description of 2031 bytes"):
+    with pytest.raises(ExchangeError, match=r"announced a description of 3000\d\d bytes"):
         simulate(2, program)
 
 

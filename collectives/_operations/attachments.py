@@ -1,0 +1,94 @@
+"""Sends a small broadcast or scatter together with its description, which saves an exchange.
+
+Attached tensors are just bytes, so they aren't part of any autograd graph. Each rank therefore says
+whether it could do without the exchange, and the ranks only skip it if they all can. Every message
+has this layout, and only the source's has anything after the header::
+
+    can skip, dim, length of the attachment | attachment | description
+"""
+
+from __future__ import annotations
+
+import struct
+from io import BytesIO
+from typing import TYPE_CHECKING
+
+import torch
+
+from .._engine.arguments import are_materialized
+from .._protocol.transport import memory_of
+from .._utils.torch_internals import (
+    current_reentrant_checkpoint,
+    forward_ad_active,
+    is_plain_eager,
+)
+from .host_values import gather_bytes, is_small_group, reject_metadata, swap_bytes
+
+if TYPE_CHECKING:
+    from torch import Tensor
+
+    from .._engine.base import ExchangeBase
+    from ..topology._group import Group
+    from .host_values import CallKey
+    from .primitives import Chunks, Leaves
+
+MAX_ATTACHED_BYTES = 128 * 1024  # For each rank. Above this, the extra copies take too long.
+_HEADER = struct.Struct("<?BI")
+_VOTE_BYTES = 2
+
+
+def can_skip_exchange(tensors: Leaves) -> bool:
+    """Return whether this rank has no derivatives or modes that need to see the exchange."""
+    if not is_plain_eager() or forward_ad_active() or current_reentrant_checkpoint():
+        return False
+    return not (torch.is_grad_enabled() and any(x.requires_grad for x in tensors))
+
+
+def send_description(
+    exchange: ExchangeBase,
+    call_key: CallKey,
+    group: Group,
+    root: int,
+    description: bytes,
+    chunks: Chunks,
+    *,
+    dim: int,
+    can_skip: bool,
+) -> tuple[bytes, bytes | None]:
+    """Return ``root``'s description, and this rank's chunk if the ranks can skip the exchange.
+
+    Only ``root`` passes a ``description`` and the ``chunks`` for all ranks. If ``dim`` differs
+    across ranks, the exchange runs, since only it can tell whether they mean the same dimension.
+    """
+    if not is_small_group(group):
+        return gather_bytes(exchange, call_key, description, group)[root], None
+    can_skip = can_skip and all(map(_can_attach, chunks))
+    messages = []
+    for position in range(len(group.ranks)):
+        data = b"".join(map(memory_of, chunks[position])) if can_skip and chunks else b""
+        messages.append(_HEADER.pack(can_skip, dim % 256, len(data)) + data + description)
+    received = swap_bytes(exchange, call_key, messages, group)
+
+    end = _HEADER.size + int.from_bytes(received[root][_VOTE_BYTES : _HEADER.size], "little")
+    votes = {message[:_VOTE_BYTES] for message in received}
+    attachment = received[root][_HEADER.size : end] if can_skip and len(votes) == 1 else None
+    return received[root][end:], attachment
+
+
+def unpack_attachment(
+    exchange: ExchangeBase, operation: str, attachment: bytes, like: Leaves
+) -> list[Tensor]:
+    """Return the attached tensors, which have the shapes and dtypes in ``like``."""
+    if sum([x.nbytes for x in like if x.is_cpu]) != len(attachment):
+        problem = "another rank sent tensors that don't match its description"
+        raise reject_metadata(exchange, operation, problem)
+    tensors = [torch.empty(x.shape, dtype=x.dtype, device="cpu") for x in like]
+    data = BytesIO(attachment)
+    for x in tensors:
+        data.readinto(memory_of(x))
+    return tensors
+
+
+def _can_attach(leaves: Leaves) -> bool:
+    is_small = sum([x.nbytes for x in leaves]) <= MAX_ATTACHED_BYTES
+    return is_small and all(x.is_cpu for x in leaves) and are_materialized(leaves)
