@@ -6,6 +6,7 @@ may also be copied locally, or have no rank at the other end. The resulting rout
 
 from __future__ import annotations
 
+from functools import lru_cache
 from typing import TYPE_CHECKING, NamedTuple
 
 from .._protocol.checksum import CHECKSUM_BITS, Checksum
@@ -83,7 +84,7 @@ def route_messages(
 ) -> Routing:
     """Decide which tensors are sent to or received from each peer, copied locally, or filled."""
     rank = where.rank
-    context = description.without_tensors()
+    context = _digest_of_context(description[:-2])
     # Envelopes live in host memory, so only CPU tensors can be inlined.
     limit = eager_limit(where.size) if description.device == "cpu" else -1
     outgoing = payloads_by_peer(plan.sends, sent, rank, context, limit, receive=False)
@@ -151,7 +152,7 @@ def route_native_collective(
         # The splits differ across ranks, so compare them with a checksum instead.
         transfers = tuple(transfer._replace(splits=()) for transfer in transfers)
         checksum = Checksum(plan, ranks, own_position)
-    context = description.without_tensors()
+    context = _digest_of_context(description[:-2])
     payload = Payload(
         digest=digest((context, native, plan.ranks, has_splits, transfers, specs)),
         indices=tuple(range(len(sent))),
@@ -220,6 +221,12 @@ def _group_leaves(
         if is_small(sent[i]) and is_small(expected[i]) and not is_unknown:
             keys[i] = (send.splits, receive.splits)
     return group_by_dtype(range(len(sent)), sent, keys)
+
+
+@lru_cache(maxsize=256)
+def _digest_of_context(fields: tuple[object, ...]) -> int:
+    """Hash a description's fields other than its tensors, which can differ across peers."""
+    return digest(fields)
 
 
 def differentiable_indices(specs: Sequence[Spec]) -> tuple[int, ...]:
