@@ -63,7 +63,7 @@ def programs(
         steps.insert(0, _StepWriter(features).write(before=steps[0].ending if steps else None))
 
     choose.repeat(prepend_step, 1, features.length, features.length / 2)
-    algorithm = choose.one_of(["direct", "direct", "ring", "doubling"])
+    algorithm = choose.one_of(["direct", "packed", "ring", "doubling"])
     schedule = choose.one_of(range(50))
     rereads = choose.chance(0.6)
     slow_rank = choose.one_of([None, *features.ranks]) if features.has_async else None

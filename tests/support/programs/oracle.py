@@ -35,7 +35,12 @@ SILENT = (SKIPPED, OTHER_PASS, NOT_RECOMPUTED, ZEROS)
 _NO_TRAINED_OUTPUT = "none of output has requires_grad=True"  # From a reentrant checkpoint.
 _SKIPPED_SEND = "Send it through an Exchange, and use exchange.grad on all ranks"
 _LAG_SECONDS = 0.005  # Correct code passes with any lag, but a longer one exposes more bugs.
-_THRESHOLDS = {"direct": {}, "ring": {"MAX_DIRECT_BYTES": 0}, "doubling": {"MAX_DIRECT_RANKS": 1}}
+_THRESHOLDS = {
+    "direct": {},
+    "packed": {"MIN_PACKED_TRANSFERS": 1},
+    "ring": {"MAX_DIRECT_BYTES": 0},
+    "doubling": {"MAX_DIRECT_RANKS": 1},
+}
 
 
 def check_simulated(program: Program) -> str:

@@ -1,0 +1,104 @@
+"""A small broadcast or scatter, or a call with only Python values, takes a single exchange."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+import torch
+from torch import Tensor
+from torch.testing import assert_close
+from torch.utils.checkpoint import checkpoint
+
+from collectives import Exchange, Ring
+from collectives._engine import byte_strings
+from collectives._operations import attachments
+from collectives._protocol.transport import MAX_EAGER_BYTES
+from collectives.errors import ExchangeError, ExchangeMismatch
+from collectives.testing import simulate
+
+BATCH = {"x": torch.arange(8.0).view(4, 2), "mask": torch.arange(4) > 1, "names": list("abcd")}
+CALLS: dict[str, Callable[[Exchange], Any]] = {
+    "broadcast": lambda e: e.broadcast(BATCH if e.rank == 1 else None, 1),
+    "scatter": lambda e: e.scatter(BATCH if e.rank == 1 else None, 1, sizes=[1, 0, 3, 0]),
+    "all_reduce": lambda e: e.all_reduce(1.5),
+    "all_gather": lambda e: e.all_gather([0.5] * 1000 * e.rank),
+}
+
+
+def run(size: int, program: Callable[[Exchange], Any]) -> list[Any]:
+    return simulate(size, lambda adapter: program(Exchange(Ring(), adapter)))
+
+
+@pytest.mark.parametrize("name", CALLS)
+def test_one_exchange_is_enough(name: str) -> None:
+    def program(ring: Exchange) -> float:
+        _ = CALLS[name](ring)
+        return ring.stats()["exchanges"]
+
+    assert run(4, program) == [1] * 4
+
+
+@pytest.mark.parametrize("name", ["broadcast", "scatter"])
+def test_results_are_those_of_an_exchange(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    attached = run(4, CALLS[name])
+    monkeypatch.setattr(attachments, "MAX_ATTACHED_BYTES", 0)
+    for result, expected in zip(attached, run(4, CALLS[name]), strict=True):
+        assert result.pop("names") == expected.pop("names")
+        assert_close(result, expected, rtol=0, atol=0)
+        assert result["x"].untyped_storage().nbytes() == result["x"].nbytes
+
+
+def test_ranks_that_scatter_along_different_dims_get_an_error() -> None:
+    with pytest.raises(ExchangeMismatch, match="dim"):
+        run(2, lambda ring: ring.scatter(torch.ones(2, 2), 0, dim=ring.rank))
+
+
+def test_reentrant_checkpoint_on_the_source_alone_is_an_error() -> None:
+    def program(ring: Exchange) -> None:
+        def block(x: Tensor) -> Tensor:
+            return ring.broadcast(2 * x, 0)
+
+        x = torch.ones(2, requires_grad=ring.rank == 0)
+        _ = block(x) if ring.rank else checkpoint(block, x, use_reentrant=True)
+
+    with pytest.raises(ExchangeMismatch, match="activation checkpoints differ"):
+        run(2, program)
+
+
+@pytest.mark.parametrize("name", ["broadcast", "all_reduce"])
+def test_checkpoint_repeats_the_call_on_all_ranks(name: str) -> None:
+    def program(ring: Exchange) -> Tensor | None:
+        def block(x: Tensor) -> Tensor:
+            y = x.square()
+            _ = CALLS[name](ring)
+            return y if ring.rank else y.square()  # Only rank 0 saves a tensor after the call.
+
+        x = torch.ones((), requires_grad=True)
+        ring.join(checkpoint(block, x, use_reentrant=False)).backward()
+        return x.grad
+
+    assert run(2, program) == [4, 2]
+
+
+@pytest.mark.parametrize("extra", [-80, -20, 0])
+def test_messages_around_the_size_of_an_envelope(extra: int) -> None:
+    def program(ring: Exchange) -> None:
+        texts = [str(rank) * (MAX_EAGER_BYTES // 2 + extra * rank) for rank in range(2)]
+        received = ring.exchange(to_left=texts[ring.rank], to_right=texts[ring.rank][1:])
+        assert received == (texts[1 - ring.rank][1:], texts[1 - ring.rank])
+
+    run(2, program)
+
+
+def test_attachment_of_the_wrong_length_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(attachments, "memory_of", lambda _: b"abc")
+    with pytest.raises(ExchangeError, match="tensors that don't match its description"):
+        run(2, CALLS["broadcast"])
+
+
+def test_envelope_that_ends_inside_a_message_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(byte_strings, "bytearray", lambda _: bytearray(b"\x7f" * 9), raising=False)
+    with pytest.raises(ExchangeError, match="malformed description"):
+        run(2, CALLS["all_reduce"])
