@@ -70,7 +70,7 @@ def even_steps(
     number. Calling ``len()`` before the first loop is itself a collective operation. If any loader
     has no length, reads from an ``IterableDataset`` or can resume mid-epoch (i.e. has
     ``load_state_dict``), the ranks check with each other before every step instead. Each check
-    takes ``ceil(log3(world_size))`` small CPU exchanges and doesn't synchronize the device.
+    takes at most ``ceil(log3(world_size))`` small CPU exchanges and doesn't sync the device.
 
     Some stateful loaders and ``IterableDataset`` classes only start a new epoch once they're
     exhausted. So with ``mode="min_size"``, if the loader or its dataset has ``load_state_dict``,

@@ -1,4 +1,7 @@
-"""Checks that all ranks reached the same native collective, in O(log n) rounds of envelopes."""
+"""Checks that all ranks reached the same native collective.
+
+This takes O(log n) rounds of envelopes on an accelerator, and one round with all peers on the host.
+"""
 
 from __future__ import annotations
 

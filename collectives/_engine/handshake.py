@@ -2,7 +2,7 @@
 
 An envelope identifies the call that its sender is making. It also contains the payload if that's
 small and on the CPU (see ``_protocol/envelope.py``). Neighbor operations swap a single envelope
-with each peer, while native collectives need multiple rounds (see ``collective_handshake.py``).
+with each peer, while native collectives may need more rounds (see ``collective_handshake.py``).
 """
 
 from __future__ import annotations
@@ -191,8 +191,9 @@ class Handshake:
         call = self._call
         route, key, local_bits = self.pending.pop(peer)
         bits = route.verify(envelope, key, self.label)
-        # Native collectives don't compare grad modes until after their last round.
-        if not call.is_backward and not call.plan.native and loses_gradient(bits | local_bits):
+        # An accelerator's native collectives don't compare grad modes until after their last round.
+        is_relayed = call.plan.native and call.on_device_backend
+        if not call.is_backward and not is_relayed and loses_gradient(bits | local_bits):
             here, there = f"rank {call.communicator.rank}", f"rank {peer}"
             if bits & NO_GRAD:
                 raise lost_gradient_error(call.plan, bits, receiver=there, sender=here)

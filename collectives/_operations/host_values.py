@@ -45,7 +45,7 @@ if TYPE_CHECKING:
     from ..errors import CollectivesError
     from ..topology._group import Group
 
-MAX_MESSAGE_BYTES = 16 << 20  # Size limit for one pytree's description and Python values.
+MAX_MESSAGE_BYTES = 40 << 20  # Size limit for one pytree's description and Python values.
 _CPU = torch.device("cpu")
 # Up to this many ranks, every pair swaps its values directly, which only takes one round.
 MAX_ONE_ROUND_RANKS = 8

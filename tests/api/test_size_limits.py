@@ -14,6 +14,7 @@ from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Ring, gather_samples
 from collectives._engine.arguments import MAX_DIMS
 from collectives._operations.host_values import MAX_MESSAGE_BYTES
+from collectives._operations.pytrees.discovery import encode_values
 from collectives._operations.pytrees.flatten import MAX_DEPTH
 from collectives._protocol.envelope import MAX_GRADIENTS
 from collectives.errors import ArgumentError
@@ -253,5 +254,6 @@ def test_too_many_bytes_of_values_after_gathering_the_sizes(name: str) -> None:
 
 @pytest.mark.slow
 def test_values_at_the_limit() -> None:
-    text = "x" * (MAX_MESSAGE_BYTES - len('[""]'))
+    overhead = len(encode_values(["x" * 2**20])) - 2**20
+    text = "x" * (MAX_MESSAGE_BYTES - overhead)
     assert on_three_ranks(MOVES["shift"], text) == [text] * 3

@@ -323,7 +323,7 @@ def test_dates_are_sent_as_strings(unit: str) -> None:
 @pytest.mark.slow
 def test_a_million_file_names() -> None:
     count = 1_000_001
-    names: Any = [f"a/long/path/to/the/images/{i:09}.png" for i in range(count)]
+    names: Any = [f"a/long/path/to/the/images/{i:060}.png" for i in range(count)]
     assert len(names[0]) * count // 2 > MAX_MESSAGE_BYTES
 
     @on_ranks(2)

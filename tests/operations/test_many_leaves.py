@@ -86,6 +86,26 @@ def test_messages_do_not_grow_with_the_leaves() -> None:
     assert simulate(3, program) == [(2, 2 * 50 * 4000)] * 3
 
 
+def test_small_leaves_do_not_keep_a_large_one_from_being_split() -> None:
+    def program(adapter: Adapter) -> float:
+        ring = Exchange(Ring(), adapter)
+        _ = ring.all_reduce([large, *leaves_of(0)])
+        return ring.stats()["bytes_sent"]
+
+    large = torch.ones(400_000)
+    assert max(simulate(4, program)) < 2 * large.nbytes
+
+
+def test_error_names_the_rank_without_grad_mode() -> None:
+    def program(adapter: Adapter) -> None:
+        ring = Exchange(Ring(), adapter)
+        with torch.set_grad_enabled(ring.rank == 1):
+            _ = ring.all_reduce([x.requires_grad_() for x in leaves_of(0)])
+
+    with pytest.raises(ExchangeMismatch, match=r"rank 0 is under torch\.no_grad"):
+        simulate(2, program)
+
+
 def test_leaves_with_the_same_total_size_are_still_compared() -> None:
     def program(adapter: Adapter) -> None:
         ring = Exchange(Ring(), adapter)

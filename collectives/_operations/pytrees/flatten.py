@@ -20,7 +20,6 @@ For example, ``{"x": a, "name": "cat", "box": (b, None)}`` has the tensors ``[b,
 
 from __future__ import annotations
 
-import gc
 from collections import OrderedDict, defaultdict, deque, namedtuple
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import fields, is_dataclass
@@ -318,9 +317,9 @@ def _is_plain(node: Any, depth: int) -> bool:
         if scalar_types:
             level = list(compress(level, map(_PLAIN_CONTAINERS.__contains__, map(type, level))))
         # Open each container once. Otherwise, cycles would make the levels grow exponentially.
-        containers = dict(zip(map(id, level), level, strict=True))
-        # This returns all items, values and keys, except for keys that are known to be strings.
-        level = gc.get_referents(*containers.values())
+        containers = dict(zip(map(id, level), level, strict=True)).values()
+        dicts = filter(dict.__instancecheck__, containers)
+        level = list(chain.from_iterable([*containers, *map(dict.values, dicts)]))
         depth += 1
 
 

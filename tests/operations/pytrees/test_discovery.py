@@ -602,8 +602,10 @@ def test_bad_description_is_rejected_before_anything_is_allocated(
 @pytest.mark.ranks(2, 3)
 def test_sender_of_a_bad_description_fails_too(rank: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(collective_call, "encode_tree", lambda *_: BAD_DESCRIPTIONS["petabytes"][0])
+    ring = Exchange(Ring, RawDDPAdapter())
     with pytest.raises(ExchangeError if rank else PeerLost, match="GiB"):
-        Exchange(Ring, RawDDPAdapter()).broadcast(torch.ones(2), 0)
+        # The first call is complete once a small tensor has been sent with its description.
+        ring.broadcast(ring.broadcast(torch.ones(2), 0), 0)
 
 
 @pytest.mark.parametrize("operation", ["all_gather", "all_to_all"])

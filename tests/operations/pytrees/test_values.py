@@ -235,6 +235,17 @@ def test_a_dict_with_other_keys_is_a_container(key: object) -> None:
     assert flatten([{"a": 1, key: 2}], alone(), "test").values in ([1, 2], [2, 1])
 
 
+def test_attributes_of_a_live_object_are_checked() -> None:
+    """Since Python 3.13, these values are stored in the object rather than in its dict."""
+
+    class Sample:
+        def __init__(self) -> None:
+            self.mask = torch.ones(1)
+
+    sample = Sample()
+    assert len(flatten([vars(sample)], alone(), "test").tensors) == 1
+
+
 def test_an_ordered_dict_in_a_list_keeps_its_type() -> None:
     rows = [OrderedDict(a=1)]
     assert repr(on_two_ranks(MOVES["broadcast"], rows)) == repr([rows] * 2)
