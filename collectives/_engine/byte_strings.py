@@ -38,7 +38,7 @@ def send_in_envelopes(
         each incoming message that didn't, by index.
 
     Raises:
-        struct.error: A peer's envelope ends in the middle of a record.
+        struct.error: A peer's envelope doesn't end with its last record.
     """
     inputs = [_EMPTY] * len(messages)
     expected = [_EMPTY_SPEC] * len(plan.receives)
@@ -71,9 +71,11 @@ def send_in_envelopes(
             length, fits = _HEADER.unpack_from(payload, offset)
             offset += _HEADER.size
             if fits:
-                (received[j],) = struct.unpack_from(f"{length}s", payload, offset)
+                received[j] = bytes(payload[offset : offset + length])
                 offset += length
             else:
                 long_receives[j] = length
+        if offset != len(payload):
+            raise struct.error(f"expected {offset} bytes, got {len(payload)}")
     call.statistics.add_bytes(sum([x.nbytes for x in inputs]), sum(map(len, payloads.values())))
     return received, long_sends, long_receives

@@ -28,7 +28,7 @@ from .._utils.torch_internals import (
 from .gradient_flow import NO_GRAD, loses_gradient, lost_gradient_error, select_by_bits, to_bits
 
 if TYPE_CHECKING:
-    from collections.abc import Container, Iterable, Mapping, Sequence
+    from collections.abc import Collection, Iterable, Mapping, Sequence
 
     from torch import Tensor
 
@@ -52,8 +52,8 @@ class Handshake:
         deadline: The time at which we stop waiting for a peer.
         pending: For each peer that hasn't replied yet, the route, key and bits of the envelope we
             sent it.
-        received_bits: The bits from each peer whose envelope has been verified. After a native
-            collective's handshake, there's a single entry with the merged bits from all ranks.
+        received_bits: The bits from each peer whose envelope has been verified. After
+            :meth:`merge_bits`, there's a single entry with the merged bits from all ranks.
         channels_last: The indices of the results that peers sent in channels-last order.
         received_bytes: The payload from each peer, if the plan's payloads can have any length.
     """
@@ -120,7 +120,7 @@ class Handshake:
         routes: Iterable[Route],
         bits: Mapping[int, int],
         inputs: Sequence[Tensor] = (),
-        channels_last: Container[int] = (),
+        channels_last: Collection[int] = (),
     ) -> None:
         """Send each route's peer an envelope with its gradient ``bits`` and any inline inputs.
 

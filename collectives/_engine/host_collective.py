@@ -31,10 +31,10 @@ if TYPE_CHECKING:
 def peers_of(plan: Plan, where: Ranked) -> tuple[list[int], list[int]]:
     """Return the ranks that this rank receives from, and the ranks that it sends to."""
     assert plan.native is not None
-    root = plan.sends[0].peer
     peers = [peer for peer in plan.ranks or range(where.size) if peer != where.rank]
     if plan.native.name == "all_reduce":
         return peers, peers
+    root = plan.sends[0].peer
     is_root = where.rank == root
     spokes = [peer for peer in peers if is_root or peer == root]
     only_sends = is_root == (plan.native.name == "broadcast")

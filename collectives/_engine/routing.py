@@ -84,7 +84,7 @@ def route_messages(
 ) -> Routing:
     """Decide which tensors are sent to or received from each peer, copied locally, or filled."""
     rank = where.rank
-    context = _digest_of_context(description[:-2])
+    context = _digest_of_context(description.call_fields)
     # Envelopes live in host memory, so only CPU tensors can be inlined.
     limit = eager_limit(where.size) if description.device == "cpu" else -1
     outgoing = payloads_by_peer(plan.sends, sent, rank, context, limit, receive=False)
@@ -152,7 +152,7 @@ def route_native_collective(
         # The splits differ across ranks, so compare them with a checksum instead.
         transfers = tuple(transfer._replace(splits=()) for transfer in transfers)
         checksum = Checksum(plan, ranks, own_position)
-    context = _digest_of_context(description[:-2])
+    context = _digest_of_context(description.call_fields)
     payload = Payload(
         digest=digest((context, native, plan.ranks, has_splits, transfers, specs)),
         indices=tuple(range(len(sent))),
@@ -171,10 +171,8 @@ def route_native_collective(
     ]
 
     groups = _group_leaves(plan, native, sent, expected)
-    sends_rows = native.name in ("reduce_scatter", "all_to_all")
-    receives_rows = native.name in ("all_gather", "all_to_all")
-    if has_splits:
-        sends_rows = receives_rows = True
+    sends_rows = has_splits or native.name in ("reduce_scatter", "all_to_all")
+    receives_rows = has_splits or native.name in ("all_gather", "all_to_all")
     buckets = [make_bucket(rank, x, expected, receive=True, has_rows=receives_rows) for x in groups]
     is_root = all(send.peer == rank for send in plan.sends)
     is_source = is_root or native.name != "broadcast"

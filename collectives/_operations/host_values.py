@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import json
 import struct
-from collections import Counter
+from collections import defaultdict
 from functools import lru_cache
 from itertools import accumulate, pairwise
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -257,7 +257,7 @@ def send_bytes(exchange: ExchangeBase, plan: Plan, messages: Sequence[bytes]) ->
     _check_local_length(exchange, plan.operation, max(messages, key=len, default=b""))
     try:
         received, long_sends, long_receives = send_in_envelopes(exchange._endpoint, plan, messages)
-    except struct.error as error:
+    except (struct.error, OverflowError) as error:
         problem = "another rank sent a malformed description"
         raise reject_metadata(exchange, plan.operation, problem) from error
     if long_sends or long_receives:
@@ -276,7 +276,9 @@ def check_allocation(
     exchange: ExchangeBase, operation: str, specs: Sequence[Spec], devices: Sequence[torch.device]
 ) -> None:
     """Abort the group if the tensors announced by other ranks could never fit on their devices."""
-    counts = Counter(zip(specs, devices, strict=True))  # A state dict has few distinct shapes.
+    counts: defaultdict[tuple[Spec, torch.device], int] = defaultdict(int)
+    for kind in zip(specs, devices, strict=True):  # A state dict has few distinct shapes.
+        counts[kind] += 1
     for spec, _ in counts:
         if not _is_possible_shape(spec.shape):
             problem = f"another rank announced a tensor with an impossible shape, {spec.shape[:8]}"

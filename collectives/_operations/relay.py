@@ -38,7 +38,7 @@ def relay_gather(exchange: ExchangeBase, name: str, x: Tensor, dst: int | None) 
     (lengths,) = gather_integers(exchange, CallKey(name), [len(x)])
     check_allocation(exchange, name, [resized(x, 0, sum(lengths))], [x.device])
 
-    blocks = {rank: x}
+    blocks = {rank: x.contiguous()}
     distance = 1
     while distance < size:
         # Each transfer's channel is the rank that its block originally came from.

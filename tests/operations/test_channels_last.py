@@ -11,7 +11,7 @@ from torch import Tensor
 from torch.testing import assert_close
 
 from adapters.raw_ddp import RawDDPAdapter
-from collectives import Adapter, Exchange, Ring
+from collectives import Adapter, Exchange, Graph, Ring
 from collectives._utils.memory import CHANNELS_LAST
 from collectives.testing import simulate
 from tests.support import accelerator
@@ -87,6 +87,25 @@ def test_nothing_is_converted(name: str, monkeypatch: pytest.MonkeyPatch) -> Non
     simulate(2, program)
     assert conversions
     assert not any(conversions)
+
+
+def test_samples_of_a_channels_last_batch_are_contiguous_under_vmap() -> None:
+    def program(adapter: Adapter) -> None:
+        ring = Exchange(Ring(), adapter)
+        x = torch.ones(SHAPES["inline"]).to(memory_format=torch.channels_last)
+        torch.vmap(lambda sample: ring.shift(sample).view(-1))(x)
+
+    simulate(2, program)
+
+
+def test_result_without_a_channels_last_template_is_contiguous() -> None:
+    def program(adapter: Adapter) -> bool:
+        graph = Exchange(Graph(3, [(0, 1), (0, 2), (1, 0)]), adapter)
+        image = torch.ones(SHAPES["inline"]).to(memory_format=torch.channels_last)
+        trees = [[torch.ones(2), image], [image], []][graph.rank]
+        return graph.neighbor_all_to_all(trees, shapes="discover")[0].is_contiguous()
+
+    assert simulate(3, program)[0]
 
 
 @pytest.mark.slow
