@@ -214,8 +214,10 @@ class Primitives:
         aliased_passes: int = 0,
     ) -> WaitFn[Leaves]:
         call_key = self._call_key
-        # In a compiled graph, plans are constants and can't contain dynamic shapes.
-        shows_inputs = not torch.compiler.is_compiling() and tensors is not self._leaves
+        # Errors describe the user's leaves, so add them unless they're what we send and expect. In
+        # a compiled graph, plans are constants and can't contain dynamic shapes.
+        are_leaves = expected is None and tensors is self._leaves
+        shows_inputs = not torch.compiler.is_compiling() and not are_leaves
         plan = Plan(
             call_key.name,
             sends,

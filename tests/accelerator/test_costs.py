@@ -18,6 +18,7 @@ from torch.utils.data import DataLoader
 from adapters.lightning import LightningAdapter
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Mesh, Ring, functional, gather_samples
+from collectives._operations import host_values
 from collectives.nn import ClipLoss, ring_attention, scan_states
 from tests.support import accelerator, cuda_emulator
 from tests.support.simulated_nccl import sent_envelopes
@@ -260,7 +261,10 @@ def test_messages_along_an_axis_are_sent_on_its_communicator() -> None:
 
 
 @accelerator.ranks(6, timeout=240)
-def test_gather_samples_needs_a_logarithmic_number_of_host_peers(rank: int) -> None:
+def test_gather_samples_needs_a_logarithmic_number_of_host_peers(
+    rank: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(host_values, "MAX_ONE_ROUND_RANKS", 1)  # As in a larger group.
     ring = Exchange(Ring, RawDDPAdapter())
 
     def step(ids: Tensor) -> dict[str, Any]:
