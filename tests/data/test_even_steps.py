@@ -71,9 +71,9 @@ def test_step_count_is_synchronized_per_loop_or_per_step(sized: bool) -> None:
         assert sum(1 for _ in steps) == 4
         return exchange.stats()["exchanges"]
 
-    # An agreement takes ceil(log3(5)) = 2 exchanges. The first loop starts with two agreements, and
-    # an unsized loader adds one per step and one at the end.
-    assert simulate(5, program) == [4 if sized else 14] * 5
+    # An agreement takes one exchange in a small group. The first loop starts with two agreements,
+    # and an unsized loader adds one per step and one at the end.
+    assert simulate(5, program) == [2 if sized else 7] * 5
 
 
 class Stream(IterableDataset[int]):

@@ -16,6 +16,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 import collectives._data
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Mesh, Ring, distributed_sampler, gather_samples
+from collectives._operations import host_values
 from collectives.errors import ArgumentError, ExchangeMismatch
 from collectives.testing import simulate
 from tests.support.samples import on_ranks
@@ -126,7 +127,11 @@ def test_only_dst_gets_the_result() -> None:
     ("size", "max_peers"), [(6, 3), pytest.param(11, 6, marks=pytest.mark.slow)]
 )
 @pytest.mark.parametrize("dst", [None, 4])
-def test_number_of_peers_is_logarithmic(size: int, max_peers: int, dst: int | None) -> None:
+def test_number_of_peers_is_logarithmic(
+    size: int, max_peers: int, dst: int | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(host_values, "MAX_ONE_ROUND_RANKS", 1)  # As in a larger group.
+
     @on_ranks(size)
     def _(exchange: Exchange) -> None:
         # The ranks have 0 to 2 samples, and many of them repeat sample 0.
