@@ -16,6 +16,7 @@ from .._network.transports.device import reduction_dtype
 from .._protocol.transport import Message
 from .._utils.memory import allocate
 from .buffers import copy_into
+from .routing import peers_of
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -26,19 +27,6 @@ if TYPE_CHECKING:
     from .._protocol.plan import Native, Plan
     from .._protocol.transport import PayloadTransport, Work
     from .._utils.reporting import Ranked
-
-
-def peers_of(plan: Plan, where: Ranked) -> tuple[list[int], list[int]]:
-    """Return the ranks that this rank receives from, and the ranks that it sends to."""
-    assert plan.native is not None
-    peers = [peer for peer in plan.ranks or range(where.size) if peer != where.rank]
-    if plan.native.name == "all_reduce":
-        return peers, peers
-    root = plan.sends[0].peer
-    is_root = where.rank == root
-    spokes = [peer for peer in peers if is_root or peer == root]
-    only_sends = is_root == (plan.native.name == "broadcast")
-    return ([], spokes) if only_sends else (spokes, [])
 
 
 def post_on_host(

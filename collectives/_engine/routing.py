@@ -24,7 +24,6 @@ from .._protocol.messages import (
 )
 from .._protocol.plan import Spec
 from .._protocol.transport import eager_limit
-from .host_collective import peers_of
 from .statistics import Volume
 
 if TYPE_CHECKING:
@@ -205,6 +204,19 @@ def route_native_collective(
         checksum=checksum,
         packed_plan=packed_plan,
     )
+
+
+def peers_of(plan: Plan, where: Ranked) -> tuple[list[int], list[int]]:
+    """Return the ranks that a native collective on the host receives from and sends to."""
+    assert plan.native is not None
+    peers = [peer for peer in plan.ranks or range(where.size) if peer != where.rank]
+    if plan.native.name == "all_reduce":
+        return peers, peers
+    root = plan.sends[0].peer
+    is_root = where.rank == root
+    spokes = [peer for peer in peers if is_root or peer == root]
+    only_sends = is_root == (plan.native.name == "broadcast")
+    return ([], spokes) if only_sends else (spokes, [])
 
 
 def _group_leaves(
