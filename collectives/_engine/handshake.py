@@ -54,7 +54,7 @@ class Handshake:
             sent it.
         received_bits: The bits from each peer whose envelope has been verified. After
             :meth:`merge_bits`, there's a single entry with the merged bits from all ranks.
-        channels_last: The indices of the results that peers sent in channels-last order.
+        channels_last: The indices of the results that were sent in channels-last order.
         received_bytes: The payload from each peer, if the plan's payloads can have any length.
     """
 
@@ -218,6 +218,10 @@ class Handshake:
         return Wait(
             self.label, self.timeout_start, peer, number, payload=True, timeout=self.timeout
         )
+
+    def add_channels_last(self, results: Iterable[int]) -> None:
+        """Record results in channels-last order that this rank sent to itself."""
+        self.channels_last += results
 
     def merge_bits(self, bits: int) -> None:
         """Replace each peer's gradient bits with a single entry that combines all ranks' bits."""
