@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import argparse
 import os
-import platform
 import sys
 import time
 import traceback
@@ -19,7 +18,7 @@ from pathlib import Path
 import torch
 
 from .harness import GPU_VARIABLE, RESULTS, TINY_VARIABLE, NotMeasuredError
-from .machine import describe_gpu_machine
+from .machine import describe_cpu_machine, describe_gpu_machine
 
 # "latency" measures an emulated network between emulated nodes, so there's no point in running it
 # on GPUs.
@@ -94,7 +93,6 @@ def run_suite(suite: str) -> str:
 
 def update_docs(suites: Sequence[str]) -> None:
     """Run the suites and update their sections in benchmarks/README.md."""
-    machine = f"{platform.system()} {platform.machine()} with {os.cpu_count()} CPU cores"
     for suite in suites:
         try:
             text = run_suite(suite)
@@ -102,7 +100,7 @@ def update_docs(suites: Sequence[str]) -> None:
             print(f"Skipped {suite}: {error}\n")
             continue
         if suite in TIMED_SUITES:
-            text += f"\n\nMeasured on {machine} and torch {torch.__version__}."
+            text += f"\n\nFrom `make bench ARGS={suite}` on {describe_cpu_machine()}."
         replace_section(suite, text)
         print("Updated benchmarks/README.md.\n")
 

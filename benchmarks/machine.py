@@ -1,4 +1,4 @@
-"""Describes the hardware and software for the header of a GPU report."""
+"""Describes the hardware and software that a result was measured on."""
 
 from __future__ import annotations
 
@@ -15,6 +15,12 @@ from torch.cuda import nccl
 from .harness import format_table, is_tiny, run_ranks
 
 PACKAGES = ("torch", "torch-collectives", "lightning", "transformers")
+
+
+def describe_cpu_machine() -> str:
+    """Return a phrase that names the CPU, the operating system and the torch version."""
+    cpu = torch.cpu.get_capabilities()["cpu_name"]
+    return f"{os.cpu_count()} cores ({cpu}), with {platform.system()} and torch {torch.__version__}"
 
 
 def describe_gpu_machine() -> str:
