@@ -1,6 +1,6 @@
 """Lint rules that ruff and import-linter cannot express. ``make lint`` runs this script.
 
-1. The core and ``parallel`` may only use private PyTorch APIs in their ``torch_internals.py``.
+1. The core and ``parallel`` may only use private PyTorch APIs in their ``torch_internals``.
 2. Tests can't import other test modules or benchmarks. Benchmarks can't import from ``tests``,
    except for the emulated nodes, the CUDA emulator and the simulated NCCL.
 3. Only ``collectives/_utils/reporting.py`` may add ``(rank 0 of 2)`` to a message.
@@ -19,7 +19,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 PARALLEL = Path("collectives/parallel")
-TORCH_INTERNALS = Path("collectives/_utils/torch_internals.py")
+TORCH_INTERNALS = Path("collectives/_utils/torch_internals")
 PARALLEL_TORCH_INTERNALS = PARALLEL / "torch_internals.py"
 REPORTING = Path("collectives/_utils/reporting.py")
 EMULATORS = [
@@ -252,7 +252,7 @@ def violations() -> Iterator[str]:
     # Check the core and parallel separately, so that neither can use the other's private names.
     for part, internals in ((core, TORCH_INTERNALS), (parallel, PARALLEL_TORCH_INTERNALS)):
         for path, line, name in private_uses(part):
-            if path != internals:
+            if not path.is_relative_to(internals):
                 yield f"{path}:{line}: {name} is private; wrap it in {internals}"
     for path, tree in library.items():
         if path != REPORTING:

@@ -1,8 +1,7 @@
 # The virtual environments, which targets list as prerequisites. Included by the Makefile.
 
 PYTHON ?= python3
-PYTHON_OLDEST ?= $(firstword $(wildcard $(HOME)/.pyenv/versions/3.10.*/bin/python) python3.10)
-PYTHON_NEWEST ?= $(firstword $(foreach version,3.15 3.14 3.13, \
+PYTHON_NEWEST ?= $(firstword $(foreach version,3.15 3.14, \
 	$(wildcard $(HOME)/.pyenv/versions/$(version).*/bin/python) $(shell command -v python$(version))) python3.15)
 BIN := .venv-cpu/bin
 # Without cached bytecode, every worker process would recompile torch.
@@ -10,31 +9,26 @@ unexport PYTHONDONTWRITEBYTECODE
 
 # Each environment has a marker file, which shows that we created it. The recipe for the marker always
 # runs, but only updates the file when it creates the environment. An existing environment keeps its
-# interpreter unless you set PYTHON (or PYTHON_OLDEST or PYTHON_NEWEST) yourself.
+# interpreter unless you set PYTHON (or PYTHON_NEWEST) yourself.
 CREATED := created-by-torch-collectives
 create = @$(PYTHON) .ci/environments.py create $(@D) $($(1)) --variable $(1) $(if $(filter file,$(origin $(1))),,--switch)
 INSTALL = $(PYTHON) .ci/environments.py install $(@D)
 .PHONY: .venv-cpu always python-before-3.15
 # Otherwise, make would delete the marker if you pressed Ctrl-C while it was creating the environment.
-.PRECIOUS: $(foreach name,cpu gpu cuda cuda-older oldest newest mpi,.venv-$(name)/$(CREATED))
+.PRECIOUS: $(foreach name,cpu gpu cuda cuda-older oldest mpi,.venv-$(name)/$(CREATED))
 
 .venv-cpu/$(CREATED) .venv-gpu/$(CREATED): always
 	$(call create,PYTHON)
-# These environments pin other package versions, which support fewer Pythons.
+# .python-version selects 3.14, so this environment is how the pre-merge checks cover 3.15.
 .venv-cuda/$(CREATED): always
-	$(call create,PYTHON) --oldest 3.11
-.venv-cuda-older/$(CREATED): always
+	$(call create,PYTHON_NEWEST)
+# These environments pin older versions of torch, which have no wheels for Python 3.15.
+.venv-cuda-older/$(CREATED) .venv-oldest/$(CREATED): always
 	$(call create,PYTHON) --newest 3.14
-.venv-oldest/$(CREATED): always
-	$(call create,PYTHON_OLDEST) --newest 3.10
-# This one is meant to cover a recent Python.
-.venv-newest/$(CREATED): always
-	$(call create,PYTHON_NEWEST) --oldest 3.13
 .venv-mpi/$(CREATED): always .venv-cpu/$(CREATED)
 	@$(PYTHON) .ci/environments.py create $(@D) $(BIN)/python --switch
 
-# Ray has no wheels for Python 3.15. That version also gets a newer torch, whose type hints differ from
-# the ones that our code is checked against.
+# Ray has no wheels for Python 3.15.
 python-before-3.15: .venv-cpu/$(CREATED)
 	@$(PYTHON) .ci/environments.py check .venv-cpu --newest 3.14
 
@@ -62,16 +56,14 @@ install_cpu_torch = $(if $(CPU_TORCH),$(INSTALL) -q -c constraints.txt uv && \
 
 .venv-cpu: .venv-cpu/installed
 
-TORCH_NEWEST := 2.16.0
 # These are the minimum versions declared in pyproject.toml.
-.venv-oldest/installed: VERSIONS = torch==2.8.0 numpy==1.26.0 lightning==2.1.0 lightning-fabric==2.1.0 pytorch-lightning==2.1.0
+.venv-oldest/installed: VERSIONS = torch==2.10.0 numpy==2.3.2 lightning==2.6.0 lightning-fabric==2.6.0 pytorch-lightning==2.6.0
 # The emulator needs headers from the nvidia packages, which must match each torch release's CUDA version.
-.venv-cuda/installed .venv-newest/installed: VERSIONS = torch==$(TORCH_NEWEST) torchvision==0.29.2 timm==1.0.32 nvidia-cuda-crt==13.2.86 nvidia-cuda-cccl==13.3.5.0.6 liger-kernel
-.venv-cuda-older/installed: VERSIONS = torch==2.14.1 torchvision==0.29.1 timm==1.0.32 nvidia-cuda-crt==13.0.88 nvidia-cuda-cccl==13.0.85 liger-kernel
-# For real GPUs, use the same torch version as the emulator. On an older Python, use the latest torch
-# release that supports it.
-.venv-gpu/installed: VERSIONS = --upgrade 'torch<=$(TORCH_NEWEST)'
-WITH_OWN_TORCH := .venv-oldest .venv-cuda .venv-cuda-older .venv-newest .venv-gpu
+.venv-cuda/installed: VERSIONS = torch==2.16.0 torchvision==0.29.2 timm==1.1.0 nvidia-cuda-crt==13.2.86 nvidia-cuda-cccl==13.3.5.0.6 liger-kernel
+.venv-cuda-older/installed: VERSIONS = torch==2.14.1 torchvision==0.29.1 timm==1.1.0 nvidia-cuda-crt==13.0.88 nvidia-cuda-cccl==13.0.85 liger-kernel
+# For real GPUs, use the same torch version as the emulator.
+.venv-gpu/installed: VERSIONS = torch==2.16.0
+WITH_OWN_TORCH := .venv-oldest .venv-cuda .venv-cuda-older .venv-gpu
 $(WITH_OWN_TORCH:=/installed): %/installed: %/$(CREATED) pyproject.toml constraints.txt .ci/environments.mk
 	$(if $(filter .venv-oldest,$(@D)),$(call install_cpu_torch,$(filter torch==%,$(VERSIONS))))
 	grep -vE '^(torch|numpy|.*lightning.*)==' constraints.txt > $(@D)/constraints.txt

@@ -12,12 +12,11 @@ import subprocess
 import sys
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Iterator, NamedTuple  # noqa: UP035 - Python 3.6 needs this Iterator.
+from typing import Iterator, NamedTuple  # Python 3.6 needs this Iterator.
 
 # The Python versions that have wheels for the pins in constraints.txt.
-OLDEST = "3.10"
+OLDEST = "3.14"
 NEWEST = "3.15"
-COMMON = "3.12"  # The version that error messages suggest, if it's supported.
 
 # This file is written first and never removed, so we still recognize an unfinished environment.
 MARKER = "created-by-torch-collectives"
@@ -188,13 +187,11 @@ def locked(directory: Path) -> Iterator[None]:
         yield
 
 
-def explain_variable(variable: str, oldest: str, newest: str) -> str:
+def explain_variable(variable: str, oldest: str) -> str:
     """Return a hint that says how to choose a supported Python with the Makefile."""
-    supports_common = parse_version(oldest) <= parse_version(COMMON) <= parse_version(newest)
-    example = COMMON if supports_common else newest
     return (
         f"Install a supported version if you don't have one, and set {variable} to it, "
-        f"e.g. by putting {variable}=python{example} in front of your command. "
+        f"e.g. by putting {variable}=python{oldest} in front of your command. "
         f"If you already passed {variable}=, change that instead."
     )
 
@@ -222,7 +219,7 @@ def main() -> None:
         with locked(options.directory):
             install(options.directory, options.arguments)
         return
-    hint = explain_variable(options.variable, options.oldest, options.newest)
+    hint = explain_variable(options.variable, options.oldest)
     supported = Supported(options.oldest, options.newest, hint)
     with locked(options.directory):
         if options.action == "check":

@@ -88,9 +88,9 @@ endif
 test-cuda-older: .venv-cuda-older/installed
 	OMP_NUM_THREADS=1 .venv-cuda-older/bin/python $(EMULATED) $(PYTEST) -m "$(ON_GPUS)$(AND_MARKERS)" $(ARGS)
 
-test-newest: .venv-newest/installed
-	OMP_NUM_THREADS=1 .venv-newest/bin/python $(PYTEST) $(ARGS) $(OR_NONE_SELECTED)
-	OMP_NUM_THREADS=1 .venv-newest/bin/python $(EMULATED) $(PYTEST) -m "$(ON_GPUS)" $(ARGS) $(OR_NONE_SELECTED)
+# test-cuda already runs the accelerator tests in this environment.
+test-newest: .venv-cuda/installed
+	OMP_NUM_THREADS=1 .venv-cuda/bin/python $(PYTEST) $(ARGS)
 
 # ---- Benchmarks -------------------------------------------------------------------------------------
 

@@ -52,9 +52,10 @@ Trainer integration). ``docs/architecture.md`` describes how the layers fit toge
 import torch
 
 # Check the version first, because the modules below import names that older versions don't have.
-if torch.__version__ < "2.8.dev0":  # Allow 2.8 prereleases, e.g. in NVIDIA's containers.
+if torch.__version__ < "2.10.dev0":  # Allow prereleases, e.g. in NVIDIA's containers.
     raise ImportError(
-        f"torch-collectives needs torch 2.8 or newer, but found {torch.__version__}. Upgrade torch."
+        f"torch-collectives needs torch 2.10 or newer, but found {torch.__version__}."
+        " Upgrade torch."
     )
 
 from ._utils.torch_version import explain_missing_names as _explain_missing_names

@@ -15,7 +15,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v7
         with:
-          python-version: "3.11"
+          python-version: "3.14"
       - run: python -m pip install -c constraints.txt build hatchling twine
       - name: Check that the tag matches the version
         run: |

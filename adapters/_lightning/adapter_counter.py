@@ -6,9 +6,8 @@ from contextlib import suppress
 
 from torch import distributed as dist
 
-from collectives._protocol.records import add_to_counter
+from collectives._network.store import group_store
 from collectives._runtime.process_group import default_group
-from collectives._training.coordination import counter_store
 from collectives.errors import ContextError, MalformedRecord
 
 
@@ -54,5 +53,4 @@ class AdapterCounter:
         group = default_group()
         if group is None:
             raise ContextError("AdapterCounter: expected a default process group, got none")
-        what = f"the Trainer count that rank {group.rank()} read from the store"
-        return add_to_counter(counter_store(group), "Trainers", increment, what)
+        return group_store(group, "adapters").increment("Trainers", increment)

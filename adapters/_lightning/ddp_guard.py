@@ -11,11 +11,10 @@ from torch import Tensor
 from torch.autograd.graph import get_gradient_edge
 
 from collectives._engine.autograd.join import is_constant
+from collectives._network.store import run_store
 from collectives._operations.host_values import CallKey, gather_json
-from collectives._protocol.records import add_to_counter, read_counter
-from collectives._training.coordination import counter_store
 from collectives._training.ddp import check_same_tensors, shared_parameters
-from collectives._utils.reporting import RankAndSize, abbreviate, at_rank, rank_error
+from collectives._utils.reporting import RankAndSize, abbreviate, rank_error
 from collectives._utils.torch_internals import rebuild_ddp_buckets, uses_ddp_reducer
 from collectives.errors import ContextError
 
@@ -67,9 +66,6 @@ class DDPGuard:
         # Holds the loss's autograd node until a real gradient proves that this rank isn't idle.
         self._loss_nodes: list[object] = []
         self._run_id = ""
-        self._counter_name = (
-            f"backward {at_rank(self._where)}: the count of idle ranks in the store"
-        )
         self._has_reduced_nothing = False  # No rank had a gradient in the last reduction.
         self._splits_backward = False  # Gradients arrived in a pass after an empty reduction.
         self._must_complete = False  # DDP expects a gradient for each parameter in this step.
@@ -188,8 +184,8 @@ class DDPGuard:
         device = parameters[0].device
         if device.type != "cpu":  # The count isn't final until the all-reduce finishes.
             torch.accelerator.current_stream(device).synchronize()
-        store = counter_store(self._ddp.process_group)
-        count = read_counter(store, self._key, self._counter_name)
+        store = run_store(self._ddp.process_group, self._run_id)
+        count = store.count(self._key)
         with_accumulated, idle_ranks = divmod(count, _ACCUMULATED)
         if idle_ranks == self._where.size:
             self._has_reduced_nothing = True
@@ -198,18 +194,18 @@ class DDPGuard:
                 for parameter in parameters:
                     parameter.grad = None  # Don't let Adam step on the zeros that DDP wrote.
         if self._previous_key is not None:
-            store.delete_key(self._previous_key)
+            store.delete(self._previous_key)
         self._previous_key = self._key
 
     def _count_as_idle(self) -> None:
         """Count this rank as idle. Must be called before its last all-reduce in this pass."""
-        store = counter_store(self._ddp.process_group)
+        store = run_store(self._ddp.process_group, self._run_id)
         has_accumulated = any(x.grad is not None for x in self._trainable_parameters())
-        add_to_counter(store, self._key, 1 + _ACCUMULATED * has_accumulated, self._counter_name)
+        store.increment(self._key, 1 + _ACCUMULATED * has_accumulated)
 
     @property
     def _key(self) -> str:
-        return f"{self._run_id}/{self._reductions}"
+        return f"idle/{self._reductions}"
 
     def _trainable_parameters(self, without: Container[str] = ()) -> list[Tensor]:
         return [

@@ -13,7 +13,7 @@ from collectives._utils.duck_typing import is_instance
 if TYPE_CHECKING:
     from .type_hints import EpochLoop, EvaluationLoop, Strategy, Trainer
 
-BROADCAST_SIGTERM = "_broadcast_sigterm_tensor"  # Doesn't exist in older releases, which is fine.
+BROADCAST_SIGTERM = "_broadcast_sigterm_tensor"
 
 # ---- loops ---------------------------------------------------------------------------------------
 
@@ -72,14 +72,6 @@ def signal_handlers(connector: Any) -> tuple[object, object]:
 
 
 # ---- strategies and rank-local parameters --------------------------------------------------------
-
-
-def convert_batch_norms(strategy: Any) -> None:
-    """Apply ``sync_batchnorm=True`` early. It's fine if Lightning applies it again in ``fit``."""
-    layer_sync = getattr(strategy, "_layer_sync", None)  # private Lightning API
-    module = strategy.lightning_module
-    if layer_sync is not None and module.trainer.state.fn == "fit":
-        layer_sync.apply(module)
 
 
 def is_spawned(strategy: Strategy) -> bool:

@@ -178,9 +178,9 @@ def packages_of(candidate: object) -> set[str]:
 
 
 def is_too_old(package: object) -> bool:
-    """Return whether a Lightning package is known to be older than 2.1."""
+    """Return whether a Lightning package is known to be older than 2.6."""
     version = getattr(package, "__version__", None)
-    return version is not None and TorchVersion(version) < "2.1.dev0"
+    return version is not None and TorchVersion(version) < "2.6.dev0"
 
 
 def check_lightning_version(candidate: object, adapter: str) -> None:
@@ -192,5 +192,5 @@ def check_lightning_version(candidate: object, adapter: str) -> None:
         if is_too_old(sys.modules.get(name)):
             version = sys.modules[name].__version__
             raise ContextError(
-                f"{adapter}: expected {name} 2.1 or newer, got {version}. Upgrade {name}."
+                f"{adapter}: expected {name} 2.6 or newer, got {version}. Upgrade {name}."
             )

@@ -18,7 +18,7 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from importlib import import_module
 from types import FrameType
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 from unittest import mock
 
 import torch
@@ -34,8 +34,6 @@ from tests.support.simulated_nccl import sent_envelopes, use_simulated_nccl
 from ..harness import GPU_VARIABLE, MIB, NotMeasuredError, check_agreement, format_table, launch
 from .host_collectives import COLLECTIVES, INPUT_BYTES, RANKS, SIMULATED_RANKS, simulated_all_to_all
 from .host_jobs import JOBS, Step
-
-T = TypeVar("T")
 
 
 class Counts(NamedTuple):
@@ -90,9 +88,6 @@ class SimulatedCounts(NamedTuple):
     envelopes: int
     peers: int
     python_calls: int
-
-
-Costs = TypeVar("Costs", Counts, Footprint, SimulatedCounts)
 
 
 class CallCounter:
@@ -175,7 +170,7 @@ def select_own_machine(rank: int) -> None:
     os.environ[cuda_emulator.MACHINE_VARIABLE] = str(rank)
 
 
-def highest(ranks: Sequence[Costs]) -> Costs:
+def highest[Costs: (Counts, Footprint, SimulatedCounts)](ranks: Sequence[Costs]) -> Costs:
     """Return the maximum of each count across ranks."""
     by_count = zip(*ranks, strict=True)
     return type(ranks[0])(*map(max, by_count))
@@ -188,7 +183,7 @@ def busiest(ranks: Sequence[Row]) -> Row:
     return Row(ours, by_hand)
 
 
-def run_emulated(world_size: int, function: Callable[..., T], *args: object) -> list[T]:
+def run_emulated[T](world_size: int, function: Callable[..., T], *args: object) -> list[T]:
     """Run ``function(*args)`` in one new process per rank and return the per-rank results.
 
     Raises:

@@ -166,7 +166,7 @@ def try_connecting(host: str, port: int, timeout: float) -> str:
         return nics.TIMED_OUT
     except OSError as error:
         return error.strerror or str(error)
-    except (OverflowError, UnicodeError):  # The endpoint may be untrusted input from the store.
+    except OverflowError, UnicodeError:  # The endpoint may be untrusted input from the store.
         return "not a valid address and port"
     return ""
 

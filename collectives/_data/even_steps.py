@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final, Literal, NoReturn, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, Literal, NoReturn, overload
 
 import torch
 from torch.utils.data import DataLoader, IterableDataset
@@ -26,7 +26,6 @@ from ..errors import ArgumentError, ExchangeError
 if TYPE_CHECKING:
     from ..exchange import Exchange
 
-T = TypeVar("T")
 Mode = Literal["min_size", "max_size"]
 
 _EXHAUSTED: Final = object()  # We can't use None as the sentinel, since it's a valid batch.
@@ -37,13 +36,13 @@ _MAX_EXTRA_EPOCHS: Final = 4
 
 
 @overload
-def even_steps(
+def even_steps[T](
     loader: DataLoader[T], exchange: Exchange, *, mode: Mode | None = None
 ) -> DataLoader[T]: ...
 
 
 @overload
-def even_steps(
+def even_steps[T](
     loader: Iterable[T],
     exchange: Exchange,
     *,
@@ -52,12 +51,12 @@ def even_steps(
 
 
 @overload
-def even_steps(
+def even_steps[T](
     loader: Iterable[T], exchange: Exchange, *, mode: Literal["max_size"]
 ) -> Iterable[T | None]: ...
 
 
-def even_steps(
+def even_steps[T](
     loader: Iterable[T], exchange: Exchange, *, mode: Mode | None = None
 ) -> Iterable[T | None]:
     """Wrap ``loader`` so that it yields the same number of batches on every rank.
@@ -370,5 +369,5 @@ def loader_length(loader: Any) -> int:
         return _UNSIZED
     try:
         return len(loader)
-    except (TypeError, NotImplementedError):
+    except TypeError, NotImplementedError:
         return _UNSIZED

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import torch.distributed as dist
 from torch.utils.data import Dataset, DistributedSampler
@@ -19,10 +19,8 @@ if TYPE_CHECKING:
     from ..exchange import Exchange
     from ..topology._group import Group
 
-T = TypeVar("T")
 
-
-class ReplicatedSampler(DistributedSampler[T]):
+class ReplicatedSampler[T](DistributedSampler[T]):
     """A ``DistributedSampler`` that gives the same samples to multiple processes.
 
     Those processes all pass the same ``rank`` argument. This subclass tells ``gather_samples`` that
@@ -31,7 +29,7 @@ class ReplicatedSampler(DistributedSampler[T]):
     """
 
 
-def distributed_sampler(
+def distributed_sampler[T](
     dataset: Dataset[T] | Sequence[T],
     exchange: Exchange,
     *,

@@ -268,7 +268,7 @@ def _can_represent(dtype: torch.dtype, number: complex) -> bool:
             # both.
             torch.full((2,), number, dtype=dtype, device="cpu")
             stored = torch.full((), number, dtype=dtype, device="cpu").item()
-    except (RuntimeError, TypeError, OverflowError):
+    except RuntimeError, TypeError, OverflowError:
         return False
     if not differentiable(dtype):
         return stored == number

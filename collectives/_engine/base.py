@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import operator
-from typing import TYPE_CHECKING, Generic
+from typing import TYPE_CHECKING, Generic, TypeVar
 
 import torch
 from torch.utils.data import get_worker_info
-from typing_extensions import TypeVar  # typing.TypeVar has no default= before Python 3.13.
 
 from .._utils.call_site import find_direct_caller
 from ..topology import Topology

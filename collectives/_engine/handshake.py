@@ -19,12 +19,8 @@ from .._protocol.description import CallPosition, Label
 from .._protocol.envelope import NO_FORWARD, REPEATED, encode_position, make_key
 from .._protocol.transport import memory_of
 from .._utils.call_site import find_call_site
-from .._utils.torch_internals import (
-    inside_backward,
-    inside_checkpoint,
-    inside_reentrant_checkpoint,
-    running_node,
-)
+from .._utils.torch_internals import inside_backward, running_node
+from .._utils.torch_internals.checkpoints import inside_checkpoint, inside_reentrant_checkpoint
 from .gradient_flow import NO_GRAD, loses_gradient, lost_gradient_error, select_by_bits, to_bits
 
 if TYPE_CHECKING:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -11,8 +11,6 @@ if TYPE_CHECKING:
     from torch import Tensor
 
     Profiler = Callable[[str], AbstractContextManager[object]]
-
-T = TypeVar("T")
 
 
 class StepState:
@@ -39,7 +37,7 @@ class StepState:
         """Label subsequent exchanges with the step numbers that were passed to ``mark_step``."""
         self.numbers = numbers
 
-    def iterate(self, batches: Iterator[T]) -> Iterator[T]:
+    def iterate[T](self, batches: Iterator[T]) -> Iterator[T]:
         """Label exchanges with the iteration, so we can detect a rank that left the loop early.
 
         If the loop is abandoned, we deliberately keep its last iteration number. The generator is

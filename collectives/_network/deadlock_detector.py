@@ -35,32 +35,25 @@ import threading
 import time
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, NamedTuple
 
 from .._protocol.description import digest, format_ranks
 from .._protocol.diagnosis import Diagnosis, RankCall, diagnose, hint_for_missing_rank
 from .._protocol.records import (
-    add_to_counter,
     malformed,
     parse,
-    write_record,
-    write_record_if_unset,
 )
 from .._runtime.settings import stall_seconds
 from .._runtime.timeouts import reply_timeout, start_daemon
-from .._utils.reporting import RankAndSize, at_rank
 from ..errors import MalformedRecord
 from .status import Cause, ExitReason, PublishedStatus, Status
-from .store_health import StoreHealth
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from torch.distributed import Store  # type: ignore[attr-defined]  # not in __all__
-
     from .progress import Activity, SequenceNumbers, Wait
+    from .store import CheckedStore
 
-T = TypeVar("T")
 
 _log = logging.getLogger("collectives")
 
@@ -96,28 +89,22 @@ class DeadlockDetector:
     """Proves that one of a connection's waits can never finish. ``StatusProbe`` finds dead peers.
 
     Args:
-        rank: This process's rank.
-        size: The number of ranks.
+        store: The keys that are reserved for this connection.
         activity: What this rank is doing.
         sequence: The messages that this rank has sent.
-        store: A store reserved for this connection.
         on_failure: Called by :meth:`poll` with the cause, to interrupt this rank's wait.
-        health: Tracks whether the store is responding.
     """
 
     def __init__(
         self,
-        rank: int,
-        size: int,
+        store: CheckedStore,
         activity: Activity,
         sequence: SequenceNumbers,
-        store: Store,
         on_failure: Callable[[Cause], None],
-        health: StoreHealth | None = None,
     ) -> None:
-        self.health = health or StoreHealth()
-        self._rank = rank
-        self._size = size
+        self.health = store.health
+        self._rank = store.rank
+        self._size = store.size
         self._activity = activity
         self._sequence = sequence
         self._store = store
@@ -180,14 +167,14 @@ class DeadlockDetector:
         The store usually goes away when rank 0 exits, and it's the only place where a rank that has
         no connections can find the cause.
         """
-        self.health.attempt(partial(self._add, _READERS, 1))
+        self.health.attempt(partial(self._store.increment, _READERS, 1))
         if self._rank != 0:
             return
         # Allow enough time for a waiting rank to stall and then make a few requests.
         seconds = stall_seconds() + reply_timeout(2 * self.health.round_trip)
         deadline = time.monotonic() + seconds
         while time.monotonic() < deadline:
-            readers = self.health.attempt(partial(self._add, _READERS, 0))
+            readers = self.health.attempt(partial(self._store.increment, _READERS, 0))
             if readers is None or readers >= self._size:
                 return
             time.sleep(_READERS_POLL_INTERVAL)
@@ -207,7 +194,7 @@ class DeadlockDetector:
 
         Returns ``None`` if the counter in the store can't be updated.
         """
-        return self.health.attempt(partial(self._add, f"warned/{kind}", 1))
+        return self.health.attempt(partial(self._store.increment, f"warned/{kind}", 1))
 
     # ---- the detector's thread -------------------------------------------------------------------
 
@@ -282,7 +269,7 @@ class DeadlockDetector:
         treat it as waiting, since it may be blocked synchronizing with its device.
         """
         if wait is None or wait.peer is None:
-            return self._add_stream_wait(status)
+            return self._store.increment_stream_wait(status)
         self._announce_unposted_payloads(wait)
         return status
 
@@ -295,7 +282,7 @@ class DeadlockDetector:
             earlier = self._get_pending_senders(peer)
             others = [sender for sender in earlier if sender.rank != self._rank]
             senders = [_PendingSender(self._rank, number), *others]
-            self._write(f"stream/{peer}", senders[:_MAX_PENDING_SENDERS])
+            self._store.write(f"stream/{peer}", senders[:_MAX_PENDING_SENDERS])
 
     def _add_stream_wait(self, status: Status) -> Status:
         """Mark the status as waiting if we posted our side of a payload but the peer hasn't."""
@@ -340,7 +327,7 @@ class DeadlockDetector:
         status = self._get_status(wait.peer)
         self._peer_status = wait, status
         if status.exit_reason or status.has_closed:
-            self._write(f"left/{wait.peer}", self._rank)
+            self._store.write(f"left/{wait.peer}", self._rank)
 
     def _peer_lost(self, rank: int, waiter: Status, reason: ExitReason) -> Cause:
         text = waiter.describe_exited_peer(rank, reason)
@@ -385,7 +372,7 @@ class DeadlockDetector:
             edge = waiter.status.edge(waiter.rank)
             if awaited.status.blocks != edge:
                 is_confirmed = False
-                self._write(f"cycle/{awaited.rank}", waiter.rank)
+                self._store.write(f"cycle/{awaited.rank}", waiter.rank)
         if not is_confirmed:
             return None
         return Cause("ExchangeMismatch", self._rank, _describe_cycle(cycle))
@@ -408,7 +395,7 @@ class DeadlockDetector:
         with self._publish_lock:
             status = status._replace(exit_reason=self._activity.exit_reason)
             if status != self._published:
-                self._write(f"status/{self._rank}", status)
+                self._store.write(f"status/{self._rank}", status)
                 self._published = status
 
     def _get_status(self, rank: int) -> Status:
@@ -420,32 +407,23 @@ class DeadlockDetector:
 
     def _set_cause(self, cause: Cause) -> Cause:
         """Publish a cause unless one is already set, and return whichever came first."""
-        with self.health.track_requests():
-            published = write_record_if_unset(self._store, "cause", cause)
+        published = self._store.write_if_unset("cause", cause)
         first = self._parse(Cause, "cause", published)
         return first or cause
 
-    def _add(self, key: str, increment: int) -> int:
-        with self.health.track_requests(requests=2):
-            return add_to_counter(self._store, key, increment, self._name(key))
-
-    def _write(self, key: str, record: object) -> None:
-        with self.health.track_requests():
-            write_record(self._store, key, record)
-
-    def _read(self, kind: type[T], key: str) -> T | None:
-        data = self.health.read(self._store, key)
+    def _read[T](self, kind: type[T], key: str) -> T | None:
+        data = self.health.read(self._store.raw, key)
         if data is None:
             return None
         return self._parse(kind, key, data)
 
-    def _parse(self, kind: type[T], key: str, data: bytes) -> T | None:
+    def _parse[T](self, kind: type[T], key: str, data: bytes) -> T | None:
         """Parse a record. If it's malformed, log a warning and return ``None``.
 
         These records are only used to diagnose stalls, so a bad one shouldn't bring down a job that
         may be healthy.
         """
-        what = self._name(key)
+        what = self._store.describe(key)
         try:
             record = parse(kind, data, what)
             if isinstance(record, Cause) and not record.text.strip():
@@ -457,12 +435,8 @@ class DeadlockDetector:
             return None
         return record
 
-    def _name(self, key: str) -> str:
-        where = at_rank(RankAndSize(self._rank, self._size))
-        return f"the value of {key!r} in the store {where}"
 
-
-def _pairs_around(cycle: list[T]) -> list[tuple[T, T]]:
+def _pairs_around[T](cycle: list[T]) -> list[tuple[T, T]]:
     """Pair each item with the next, e.g. ``[a, b, c]`` gives ``[(a, b), (b, c), (c, a)]``."""
     successors = [*cycle[1:], cycle[0]]
     return list(zip(cycle, successors, strict=True))

@@ -28,10 +28,8 @@ import torch
 import torch.distributed as dist
 
 from .._runtime.store import poll_intervals, torchrun_hosts_store
-from .._utils.reporting import RankAndSize
 from .._utils.torch_internals import process_groups
-from .rendezvous import CheckedStore, group_store
-from .store_health import default_store_health
+from .store import CheckedStore, group_store
 
 # All durations are in seconds.
 _GRACE = 2.0  # How long we wait for ranks that haven't noticed the failure.
@@ -146,5 +144,4 @@ class FailedExit:
 
 def _open_store() -> CheckedStore:
     assert dist.group.WORLD is not None
-    where = RankAndSize(dist.get_rank(), dist.get_world_size())
-    return CheckedStore(group_store(dist.group.WORLD, "failed exit"), where, default_store_health())
+    return group_store(dist.group.WORLD, "failed exit")

@@ -17,11 +17,8 @@ import torch
 
 from .._engine.arguments import are_materialized
 from .._protocol.transport import memory_of
-from .._utils.torch_internals import (
-    current_reentrant_checkpoint,
-    forward_ad_active,
-    is_plain_eager,
-)
+from .._utils.torch_internals import forward_ad_active, is_plain_eager
+from .._utils.torch_internals.checkpoints import current_reentrant_checkpoint
 from .host_values import gather_bytes, is_small_group, reject_metadata, swap_bytes
 
 if TYPE_CHECKING:

@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import operator
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor
@@ -35,8 +35,7 @@ if TYPE_CHECKING:
     from ..topology._group import Group
     from .host_values import CallKey
 
-T = TypeVar("T")
-WaitFn = Callable[[], T]
+type WaitFn[T] = Callable[[], T]
 Leaves = Sequence[Tensor]
 Specs = Sequence[Spec]
 Lengths = Sequence[Sequence[int]]

@@ -15,11 +15,9 @@ import types
 from collections.abc import Mapping, Sequence
 from functools import cache
 from typing import (
-    TYPE_CHECKING,
     Any,
     Literal,
     NewType,
-    TypeVar,
     Union,
     get_args,
     get_origin,
@@ -30,16 +28,11 @@ from typing import (
 from .. import errors
 from ..errors import CollectivesError, ExchangeError, MalformedRecord
 
-if TYPE_CHECKING:
-    from torch.distributed import Store  # type: ignore[attr-defined]  # not in __all__
-
-T = TypeVar("T")
 # Unlike other strings, paths may contain lone surrogates, which represent undecodable bytes.
 PathText = NewType("PathText", str)
 
 MAX_RECORD_BYTES = 1 << 20
 _MAX_INTEGER = 1 << 64
-_MAX_COUNTER = 1 << 62  # The store's counters are signed 64-bit integers.
 _EXCERPT_BYTES = 60
 _ENCODER = json.JSONEncoder(ensure_ascii=False)  # json.dumps would rebuild this on every call.
 _SURROGATE = re.compile(r"[\ud800-\udfff]")
@@ -85,7 +78,7 @@ def shorten(text: str, max_bytes: int) -> str:
 
 
 @overload
-def parse(kind: type[T], data: bytes, what: str, *, max_bytes: int = ...) -> T: ...
+def parse[T](kind: type[T], data: bytes, what: str, *, max_bytes: int = ...) -> T: ...
 @overload
 def parse(kind: object, data: bytes, what: str, *, max_bytes: int = ...) -> Any: ...
 def parse(kind: object, data: bytes, what: str, *, max_bytes: int = MAX_RECORD_BYTES) -> Any:
@@ -110,50 +103,12 @@ def parse(kind: object, data: bytes, what: str, *, max_bytes: int = MAX_RECORD_B
         raise malformed(what, data, f"it has {len(data)} bytes, more than {max_bytes}")
     try:
         value = json.loads(data.decode())
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise malformed(what, data, "it is not valid JSON") from None
     try:
         return _convert(kind, value)
     except _WrongTypeError as error:
         raise malformed(what, data, f"expected {error}") from None
-
-
-def write_record(store: Store, key: str, record: object) -> None:
-    """Encode a record and write it to the store under ``key``."""
-    store.set(key, encode(record).decode())
-
-
-def write_records(store: Store, records: Mapping[str, object]) -> None:
-    """Encode multiple records and write them to the store in a single request."""
-    values = [encode(record) for record in records.values()]
-    store.multi_set(list(records), values)  # type: ignore[attr-defined]  # not in the stubs
-
-
-def write_record_if_unset(store: Store, key: str, record: object) -> bytes:
-    """Write a record unless the key is already set, and return the key's current value."""
-    return store.compare_set(key, "", encode(record).decode())
-
-
-def read_counter(store: Store, key: str, what: str) -> int:
-    """Read a counter from the store in a single request. Counters start at 0.
-
-    The usual ``store.add(key, 0)`` isn't safe here. If the value isn't a number, ``TCPStore``
-    closes the client's connection, which the user's process groups also depend on.
-
-    Raises:
-        MalformedRecord: The stored value isn't a valid count.
-    """
-    data = store.compare_set(key, "", "0")
-    count = parse(int, data, what)
-    if abs(count) >= _MAX_COUNTER:
-        raise malformed(what, data, "expected a count")
-    return count
-
-
-def add_to_counter(store: Store, key: str, amount: int, what: str) -> int:
-    """Validate a counter with :func:`read_counter`, add to it, and return the new value."""
-    read_counter(store, key, what)
-    return store.add(key, amount)
 
 
 def error_class(name: str) -> type[CollectivesError]:

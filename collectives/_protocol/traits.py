@@ -14,9 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Literal, TypeVar
-
-F = TypeVar("F", bound=Callable[..., object])
+from typing import Literal
 
 
 @dataclass(frozen=True)
@@ -52,7 +50,7 @@ class Traits:
     options_hint: str = ""
     compares_parameters: bool = False
 
-    def __call__(self, operation: F) -> F:
+    def __call__[F: Callable[..., object]](self, operation: F) -> F:
         """Declare these traits for an operation, and return its function unchanged."""
         _declared[operation.__name__] = self
         return operation

@@ -127,7 +127,7 @@ def rank_local(
         )
     try:
         dims = {name: operator.index(dim) for name, dim in dict(dims or {}).items()}
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise ArgumentError(
             f"rank_local: expected one dimension for each name, got {dims!r}. For example,"
             ' dims={"head": 0} means that all of head\'s tensors are split along dim 0. If a'

@@ -3,7 +3,8 @@
 ``context``        defines the ``Context`` that an adapter returns
 ``process_group``  selects the process group, and validates the context against it
 ``launch``         reads the environment variables set by torchrun, SLURM, MPI and Kubeflow
-``store``          connects to the rendezvous store, and polls it for keys
+``store``          connects to the rendezvous store
+``node``           identifies this node, and resolves hostnames
 ``device``         selects a device
 ``settings``       reads the ``COLLECTIVES_*`` environment variables
 ``timeouts``       adds timeouts to blocking calls that can't be interrupted

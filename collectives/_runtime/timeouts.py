@@ -7,12 +7,11 @@ import sys
 import threading
 import time
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-T = TypeVar("T")
 
 _CHECK_INTERVAL = 0.05  # In seconds.
 _THREAD_NAME = "collectives-call"
@@ -65,7 +64,7 @@ def _parked_at_exit() -> Iterator[None]:
         libc._pthread_cleanup_pop(buffer, 0)  # private libc API
 
 
-def call_with_timeout(
+def call_with_timeout[T](
     function: Callable[[], T], seconds: float, check: Callable[[], None] | None = None
 ) -> T:
     """Call ``function`` on a daemon thread and return its result.

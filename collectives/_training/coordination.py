@@ -9,9 +9,8 @@ from __future__ import annotations
 
 import json
 import zlib
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
-from .._network.rendezvous import group_store
 from .._operations.host_values import CallKey, gather_integers, gather_json
 from .._runtime.process_group import default_group
 from .._utils.pickling import pickled_class
@@ -24,12 +23,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
     import torch
-    from torch.distributed import ProcessGroup, Store  # type: ignore[attr-defined]
 
     from .._runtime.context import Context
     from ..errors import CollectivesError
-
-T = TypeVar("T")
 
 
 @pickled_class("context_only_adapter")
@@ -85,7 +81,7 @@ def find_mismatched_items(
     return sorted(set.union(*by_rank) - set.intersection(*by_rank))
 
 
-def run_on_all_ranks(
+def run_on_all_ranks[T](
     exchange: Exchange, operation: str, function: Callable[[], T], kind: type[CollectivesError]
 ) -> T:
     """Call ``function`` and wait for the other ranks. If it fails on any rank, they all raise."""
@@ -131,8 +127,3 @@ def sync_despite_failure(exchange: Exchange, operation: str) -> None:
         )
     communicator.release(f"called {operation} after a failure")
     gather_integers(exchange, CallKey(operation))
-
-
-def counter_store(group: ProcessGroup) -> Store:
-    """Return a store that ranks can use to count each other without blocking on missing ranks."""
-    return group_store(group, "counters")

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import dis
 from functools import lru_cache
-from typing import Literal
 
 from .call_site import CallSite
 
@@ -17,15 +16,11 @@ _CLEANUP = ("JUMP_BACKWARD", "EXTENDED_ARG", "NOP", "END_FOR", "POP_ITER", "POP_
 
 
 @lru_cache(maxsize=4096)
-def fate_of_result(site: CallSite) -> Literal["used", "discarded", "collected"]:
-    """Return what happens to the result of the call at ``site``.
-
-    "collected" means that it's appended to the list of a comprehension that has a separate frame,
-    so its fate depends on the next frame. Python 3.12 and later inline most comprehensions.
-    """
+def is_discarded(site: CallSite) -> bool:
+    """Return whether the result of the call at ``site``, or a list of them, is thrown away."""
     before, after = _split_code(site)
     if not before[-1].opname.startswith("CALL"):
-        return "used"
+        return False
     depth = 0  # The number of stack items above the result, or above the list that contains it.
     jump_target = 0
     for instruction in after:
@@ -38,18 +33,16 @@ def fate_of_result(site: CallSite) -> Literal["used", "discarded", "collected"]:
         elif name == "SWAP":
             depth = {0: argument - 1, argument - 1: 0}.get(depth, depth)
         elif name == "LIST_APPEND":
-            if site.code and site.code.co_name == "<listcomp>":
-                return "collected"
             depth = argument - 1
         elif name.startswith(_CLEANUP) and "LOAD" not in name:
             depth += dis.stack_effect(instruction.opcode, instruction.arg)
             if name == "END_FOR":  # It also pops an item that FOR_ITER pushes when the loop ends.
                 depth += 1
             if depth < 0:
-                return "discarded" if name == "POP_TOP" else "used"
+                return name == "POP_TOP"
         else:
             break
-    return "used"
+    return False
 
 
 def names_in_call(site: CallSite) -> list[str]:
@@ -71,6 +64,4 @@ def _split_code(site: CallSite) -> tuple[list[dis.Instruction], list[dis.Instruc
     assert site.code is not None
     instructions = list(dis.get_instructions(site.code))
     count = sum(instruction.offset <= site.offset for instruction in instructions)
-    if instructions[count - 1].opname == "PRECALL":  # Python 3.11 calls some built-ins from here.
-        count += 1
     return instructions[:count], instructions[count:]

@@ -7,23 +7,19 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import lru_cache, wraps
-from typing import ParamSpec, TypeVar, cast
+from typing import cast
 
 import torch
 
 from .torch_internals import assert_in_graph, hide_from_dynamo
 
-P = ParamSpec("P")
-T = TypeVar("T")
-F = TypeVar("F", bound=Callable[..., object])
 
-
-def disable_compile(function: F) -> F:
+def disable_compile[F: Callable[..., object]](function: F) -> F:
     """Run a function and everything it calls eagerly, like ``torch.compiler.disable``."""
     return hide_from_dynamo(function, reason=None)
 
 
-def runs_on_host(function: F) -> F:
+def runs_on_host[F: Callable[..., object]](function: F) -> F:
     """Like :func:`disable_compile`, but add a hint to the error raised with ``fullgraph=True``.
 
     The hint explains how to avoid the graph break, e.g. by passing ``shapes="same"``.
@@ -44,7 +40,7 @@ def is_tracing() -> bool:
     return torch.compiler.is_compiling() or is_jit_tracing()
 
 
-def specialize(value: T) -> T:
+def specialize[T](value: T) -> T:
     """Make Dynamo treat a Python number as a constant and recompile when it changes.
 
     Dynamo makes a number symbolic if it changes between calls or if ``dynamic=True``, but an
@@ -77,7 +73,7 @@ def expect_true(condition: bool) -> bool:  # noqa: FBT001
     return True
 
 
-def cached_unless_compiling(function: Callable[P, T]) -> Callable[P, T]:
+def cached_unless_compiling[**P, T](function: Callable[P, T]) -> Callable[P, T]:
     """Memoize a pure function in eager mode.
 
     Dynamo can't trace through a cache, so compiled code calls the function once per graph. Calls

@@ -15,14 +15,11 @@ from collections.abc import Callable
 from functools import partial, update_wrapper
 from importlib import import_module
 from pickle import UnpicklingError
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import torch
 
 from ..errors import CheckpointError
-
-T = TypeVar("T")
-F = TypeVar("F", bound=Callable[..., object])
 
 _factories: dict[str, Callable[..., object]] = {}
 # The only names that load with weights_only=True. They store an adapter's arguments, and building
@@ -73,7 +70,7 @@ def _restore_untrusted(name: str, /, *arguments: object) -> object:
 torch.serialization.add_safe_globals([(_restore_untrusted, "collectives.restore_pickled")])
 
 
-def pickled_class(name: str) -> Callable[[type[T]], type[T]]:
+def pickled_class[T](name: str) -> Callable[[type[T]], type[T]]:
     """Pickle a class's instances under ``name``. This doesn't apply to its subclasses.
 
     If the class defines ``__reduce__``, that method must return the class and its arguments.
@@ -93,7 +90,7 @@ def pickled_class(name: str) -> Callable[[type[T]], type[T]]:
     return register
 
 
-def pickled_function(name: str) -> Callable[[F], F]:
+def pickled_function[F: Callable[..., object]](name: str) -> Callable[[F], F]:
     """Pickle a function, such as a module's hook, under ``name``."""
 
     def register(function: F) -> F:

@@ -1,6 +1,6 @@
 """Explains that the installed PyTorch is missing a private name that this library relies on.
 
-The two ``torch_internals.py`` modules are imported under :func:`explain_missing_names`. It also
+The two ``torch_internals`` modules are imported under :func:`explain_missing_names`. It also
 decorates their functions that only some features need, so other jobs can run without those names.
 Functions that run on every step can't afford a decorator, so their names are passed to
 :func:`require` at import time. So are names whose absence wouldn't raise an error on its own.
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 def missing_name_error(cause: Exception) -> ImportError:
     """Return the error to raise instead of the one from looking up a private name."""
     return ImportError(
-        f"torch-collectives supports torch 2.8 to 2.16, and torch {torch.__version__} is missing a"
+        f"torch-collectives supports torch 2.10 to 2.16, and torch {torch.__version__} is missing a"
         f" private name that it needs ({cause}). Upgrade torch-collectives, or install a supported"
         " version of torch."
     )

@@ -12,12 +12,10 @@ import os
 from collections.abc import Callable
 from functools import wraps
 from pathlib import Path
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from ..errors import ExchangeError
 from .porting import explain_keywords
-
-F = TypeVar("F", bound=Callable[..., object])
 
 FULL_TRACEBACK = "COLLECTIVES_FULL_TRACEBACK"
 
@@ -30,7 +28,7 @@ _OUR_PATHS = (
 )
 
 
-def short_traceback(function: F) -> F:
+def short_traceback[F: Callable[..., object]](function: F) -> F:
     """Decorate an entry point to remove our frames from any ``ExchangeError`` that it raises.
 
     It also explains keywords that were left over from another library, such as ``sync_grads=``.
@@ -65,8 +63,6 @@ def hide_internal_frames(error: BaseException | None) -> None:
         entries.append(entry)
         entry = entry.tb_next
 
-    # Modify the existing traceback entries instead of building new ones, because a bare `raise` in
-    # Python 3.10 still uses the original first entry.
     kept = None
     for entry in reversed(entries):
         entry.tb_next = kept

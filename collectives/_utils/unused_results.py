@@ -13,7 +13,7 @@ from types import CodeType, FrameType
 
 import torch
 
-from .bytecode import fate_of_result, names_in_call
+from .bytecode import is_discarded, names_in_call
 from .call_site import CallSite
 from .reporting import RankAndSize, Ranked, rank_error
 from .torch_internals import assume_constant_result, traced_stack
@@ -47,7 +47,7 @@ def is_barrier(site: CallSite) -> bool:
 @assume_constant_result
 def _locate_discard(operation: str, is_traced: bool) -> str:  # noqa: FBT001
     """Return the file and line that discard the result, or an empty string if there are none."""
-    stack = iter(traced_stack()) if is_traced else _running_stack()
+    stack = traced_stack() if is_traced else _running_stack()
     entry_point = ""
     for code, offset in stack:
         if not code.co_filename.startswith(_PACKAGE):
@@ -58,10 +58,7 @@ def _locate_discard(operation: str, is_traced: bool) -> str:  # noqa: FBT001
         return ""
     if entry_point != operation:  # The user called something else, which uses the result itself.
         return ""
-    fate = fate_of_result(site)
-    while fate == "collected":
-        fate = fate_of_result(CallSite(*next(stack)))
-    if fate == "used" or is_barrier(site):
+    if not is_discarded(site) or is_barrier(site):
         return ""
     if _BUILTIN_CONSUMER.search(" ".join(names_in_call(site))):
         return ""

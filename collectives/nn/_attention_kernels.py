@@ -8,7 +8,7 @@ sequence length. Tensors have shape ``(batch_size, heads, seq_len, head_dim)``, 
 which has no ``head_dim`` dimension.
 
 PyTorch has no public function that accepts a merged ``output`` and ``lse``, so we directly call the
-operators behind ``scaled_dot_product_attention``. The CUDA kernels run a self-check on first use.
+operators behind ``scaled_dot_product_attention``.
 """
 
 from __future__ import annotations
@@ -19,13 +19,10 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import torch
 from torch import Tensor
-from torch.backends import cuda
-from torch.nn.attention import SDPBackend
 from torch.nn.functional import pad
 
-from .._utils.capture import is_capturing, upload
-from .._utils.torch_internals import sdpa_backend, sdpa_operators
-from ._self_check import passes_self_check
+from .._utils.capture import upload
+from .._utils.torch_internals import sdpa_operators
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -35,8 +32,6 @@ if TYPE_CHECKING:
 
 _QUERY_CHUNK = 128  # The unfused kernel materializes the scores of this many queries at a time.
 _LSE_ALIGNMENT = 32  # CUDA's memory-efficient kernel pads lse to a multiple of this length.
-# The flash operator requires head_dim to be a multiple of this. Unlike SDPA, it doesn't pad.
-_FLASH_ALIGNMENT = 8
 
 
 class Kernel(NamedTuple):
@@ -87,71 +82,11 @@ class PackedLengths(NamedTuple):
         )
 
 
-# ---- kernel selection ----------------------------------------------------------------------------
-
-
-def select_kernel(query: Tensor, key: Tensor, value: Tensor, *, allows_cudnn: bool) -> Kernel:
-    """Return the kernel that SDPA would choose, or the next best if it fails its self-check."""
-    has_one_head_dim = query.size(3) == value.size(3)
-    if query.is_cpu and has_one_head_dim:
-        return _CPU_FLASH
-    is_empty = not query.numel() or not key.numel()
-    if not query.is_cuda or is_empty:
-        return _UNFUSED
-    for kernel in _cuda_candidates(query, key, value, allows_cudnn=allows_cudnn):
-        compare = partial(_compare_dense, kernel)
-        if _passes_check(kernel.name, compare, query, key, value):
-            return kernel
-    return _UNFUSED
-
-
-def can_pack(kernel: Kernel, query: Tensor, key: Tensor, value: Tensor) -> bool:
-    """Return whether :func:`packed_kernel` can be used alongside ``kernel``."""
-    if kernel is not _FLASH:
-        return False
-    if is_capturing():  # Replaying the CUDA graph would read indices that were already freed.
-        return False
-    return _passes_check("variable-length flash attention", _compare_packed, query, key, value)
-
-
 def packed_kernel(lengths: PackedLengths) -> Kernel:
     """Return a kernel in which each query attends only to the keys of its own sequence."""
     forward = partial(_packed_forward, lengths)
     backward = partial(_packed_backward, lengths)
     return Kernel("variable-length flash attention", forward, backward)
-
-
-def _cuda_candidates(
-    query: Tensor, key: Tensor, value: Tensor, *, allows_cudnn: bool
-) -> list[Kernel]:
-    """Return the enabled fused kernels that support these inputs, starting with SDPA's choice."""
-    grouped = _sdpa_params(query, key, value, enable_gqa=True)
-    # We repeat the key heads for the memory-efficient kernel, so check whether it supports these
-    # inputs with the same number of query and key heads.
-    one_query_per_key = query.narrow(dim=1, start=0, length=key.size(1))
-    repeated = _sdpa_params(one_query_per_key, key, value, enable_gqa=False)
-    candidates = {}
-    is_aligned = query.size(3) % _FLASH_ALIGNMENT == 0
-    if is_aligned and cuda.can_use_flash_attention(grouped):
-        candidates[SDPBackend.FLASH_ATTENTION] = _FLASH
-    if cuda.can_use_efficient_attention(repeated):
-        candidates[SDPBackend.EFFICIENT_ATTENTION] = _EFFICIENT
-    if allows_cudnn and cuda.can_use_cudnn_attention(grouped):
-        candidates[SDPBackend.CUDNN_ATTENTION] = _CUDNN
-    # With no usable backend, asking SDPA for its choice would raise an error.
-    if len(candidates) < 2:
-        return list(candidates.values())
-
-    preferred = sdpa_backend(query, key, value)
-    backends = sorted(candidates, key=lambda backend: backend != preferred)
-    return [candidates[backend] for backend in backends]
-
-
-def _sdpa_params(query: Tensor, key: Tensor, value: Tensor, *, enable_gqa: bool) -> cuda.SDPAParams:
-    mask = None
-    dropout_p = 0.0
-    is_causal = False
-    return cuda.SDPAParams(query, key, value, mask, dropout_p, is_causal, enable_gqa)
 
 
 # ---- flash attention -----------------------------------------------------------------------------
@@ -456,161 +391,14 @@ def _sum_repeated_heads(grad: Tensor, heads: int) -> Tensor:
     return by_head.sum(dim=2, dtype=dtype)
 
 
-_CPU_FLASH = Kernel("flash attention for CPUs", _cpu_forward, _cpu_backward, upcast=True)
+CPU_FLASH = Kernel("flash attention for CPUs", _cpu_forward, _cpu_backward, upcast=True)
 if torch.__version__ < "2.9":  # This kernel accesses out-of-bounds memory with grouped heads.
-    _CPU_FLASH = _repeating_heads(_CPU_FLASH)
-_FLASH = Kernel("flash attention", _flash_forward, _flash_backward)
-_CUDNN = Kernel("cuDNN attention", _cudnn_forward, _cudnn_backward)
-_EFFICIENT = _repeating_heads(
+    CPU_FLASH = _repeating_heads(CPU_FLASH)
+FLASH = Kernel("flash attention", _flash_forward, _flash_backward)
+CUDNN = Kernel("cuDNN attention", _cudnn_forward, _cudnn_backward)
+EFFICIENT = _repeating_heads(
     Kernel("memory-efficient attention", _efficient_forward, _efficient_backward)
 )
-_UNFUSED = _repeating_heads(
+UNFUSED = _repeating_heads(
     Kernel("unfused attention", _unfused_forward, _unfused_backward, upcast=True)
 )
-
-
-# ---- self-checks ---------------------------------------------------------------------------------
-
-# The (query count, key count) of each test sequence, keyed by is_causal. The counts deliberately
-# aren't multiples of any block size.
-_TEST_LENGTHS = {True: [(131, 131), (5, 5)], False: [(37, 150), (70, 3)]}
-_RESULT_NAMES = (
-    "the output",
-    "lse",
-    "the query's gradient",
-    "the key's gradient",
-    "the value's gradient",
-)
-
-
-class _CheckConfig(NamedTuple):
-    """The settings that a self-check covers. The check picks its own lengths and head counts."""
-
-    device: torch.device
-    dtype: torch.dtype
-    head_dim: int
-    value_dim: int
-    is_grouped: bool
-
-
-class _KernelResults(NamedTuple):
-    """A kernel's actual and expected results, in the same order as ``_RESULT_NAMES``."""
-
-    actual: Tensors
-    expected: Tensors
-
-
-def _passes_check(
-    name: str,
-    compare: Callable[[_CheckConfig, bool], _KernelResults],
-    query: Tensor,
-    key: Tensor,
-    value: Tensor,
-) -> bool:
-    """Return whether a kernel passes its self-check for inputs like these.
-
-    ``compare`` is called twice, with and without a causal mask.
-    """
-    is_grouped = key.size(1) != query.size(1)
-    config = _CheckConfig(
-        device=query.device,
-        dtype=query.dtype,
-        head_dim=query.size(3),
-        value_dim=value.size(3),
-        is_grouped=is_grouped,
-    )
-
-    def compare_all() -> dict[str, tuple[Tensor, Tensor]]:
-        results = {}
-        for is_causal in _TEST_LENGTHS:
-            actual, expected = compare(config, is_causal)
-            pairs = zip(actual, expected, strict=True)
-            for result, pair in zip(_RESULT_NAMES, pairs, strict=True):
-                results[f"{result} with is_causal={is_causal}"] = pair
-        return results
-
-    heads = "grouped heads" if is_grouped else "heads"
-    description = f"{name} for {heads} of size {config.head_dim} and {config.value_dim}"
-    return passes_self_check(description, query.device, query.dtype, compare_all)
-
-
-def _compare_dense(
-    kernel: Kernel,
-    config: _CheckConfig,
-    is_causal: bool,  # noqa: FBT001
-) -> _KernelResults:
-    queries, keys = _TEST_LENGTHS[is_causal][0]
-    inputs = _test_inputs(config, batch_size=2, queries=queries, keys=keys)
-    tiles = [_as_tile(x, config) for x in inputs]
-    actual = _run_test(kernel, tiles, is_causal=is_causal)
-    expected = _run_test(_UNFUSED, inputs, is_causal=is_causal)
-    return _KernelResults(actual, expected)
-
-
-def _compare_packed(
-    config: _CheckConfig,
-    is_causal: bool,  # noqa: FBT001
-) -> _KernelResults:
-    query_counts = []
-    key_counts = []
-    sequences = []
-    results = []
-    for queries, keys in _TEST_LENGTHS[is_causal]:
-        query_counts.append(queries)
-        key_counts.append(keys)
-        inputs = _test_inputs(config, batch_size=1, queries=queries, keys=keys)
-        sequences.append(inputs)
-        results.append(_run_test(_UNFUSED, inputs, is_causal=is_causal))
-
-    lengths = PackedLengths.on_device(query_counts, key_counts, config.device)
-    kernel = packed_kernel(lengths)
-    packed = [_as_tile(x, config) for x in _concatenate(sequences)]
-    actual = _run_test(kernel, packed, is_causal=is_causal)
-    expected = _concatenate(results)
-    return _KernelResults(actual, expected)
-
-
-def _concatenate(sequences: Sequence[Tensors]) -> list[Tensor]:
-    """Concatenate the corresponding tensors from multiple sequences along the token dimension."""
-    return [torch.cat(tensors, dim=2) for tensors in zip(*sequences, strict=True)]
-
-
-def _test_inputs(config: _CheckConfig, batch_size: int, queries: int, keys: int) -> list[Tensor]:
-    """Return a float64 gradient, query, key and value that ``config.dtype`` represents exactly."""
-    heads = 4
-    key_heads = 2 if config.is_grouped else heads
-    shapes = [
-        (batch_size, heads, queries, config.value_dim),
-        (batch_size, heads, queries, config.head_dim),
-        (batch_size, key_heads, keys, config.head_dim),
-        (batch_size, key_heads, keys, config.value_dim),
-    ]
-    generator = torch.Generator("cpu").manual_seed(0)
-    inputs = []
-    for shape in shapes:
-        x = torch.randn(shape, generator=generator, dtype=torch.float32, device="cpu")
-        rounded = x.to(config.dtype)
-        inputs.append(rounded.double())
-    return inputs
-
-
-def _as_tile(x: Tensor, config: _CheckConfig) -> Tensor:
-    """Copy a test input to the device as a slice of a larger tensor, just like a real tile."""
-    head_dim = x.size(3)
-    larger = pad(x, (head_dim, 0, 1, 1))  # Add channels in front and one token at each end.
-    larger = larger.to(config.device, config.dtype)
-    return larger[:, :, 1:-1, head_dim:]
-
-
-def _run_test(kernel: Kernel, inputs: Tensors, *, is_causal: bool) -> list[Tensor]:
-    grad, query, key, value = inputs
-    scale = 1.5 / query.size(3) ** 0.5  # Deliberately different from the default scale.
-    output, lse = kernel.forward(query, key, value, is_causal=is_causal, scale=scale)
-    # Change the output and lse, as merging with other tiles would. This checks that the backward
-    # kernel uses the values we pass in.
-    merged_output = output / 2
-    merged_lse = (lse + 1).contiguous()
-    grads = kernel.backward(
-        grad, query, key, value, merged_output, merged_lse, is_causal=is_causal, scale=scale
-    )
-    return [output, lse, *grads]

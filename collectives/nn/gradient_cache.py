@@ -12,13 +12,13 @@ import random
 from collections.abc import Mapping
 from contextlib import ExitStack, nullcontext
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
-from torch.utils.checkpoint import checkpoint, set_checkpoint_early_stop
+from torch.utils.checkpoint import checkpoint
 
 from .._utils.capture import is_capturing
 from .._utils.compiler import disable_compile
@@ -30,14 +30,15 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
     from contextlib import AbstractContextManager
 
-T = TypeVar("T")
 
 # Arguments of these types can't contain per-sample values, so they're never split.
 _UNBATCHED_TYPES = (type(None), int, float, str, torch.dtype, torch.device, nn.Module)
 
 
 @disable_compile
-def gradient_cache(encoder: Callable[..., T], /, *args: Any, chunk_size: int, **kwargs: Any) -> T:
+def gradient_cache[T](
+    encoder: Callable[..., T], /, *args: Any, chunk_size: int, **kwargs: Any
+) -> T:
     """Return ``encoder(*args, **kwargs)``, storing only one chunk's activations at a time.
 
     The encoder runs on ``chunk_size`` samples at a time, and only its outputs are kept. Your usual
@@ -129,7 +130,7 @@ def gradient_cache(encoder: Callable[..., T], /, *args: Any, chunk_size: int, **
         ddp.module = module
 
 
-def _run_chunks(
+def _run_chunks[T](
     encoder: Callable[..., T], chunk_size: int, args: tuple[Any, ...], kwargs: dict[str, Any]
 ) -> T:
     """Run each chunk in an activation checkpoint and concatenate the outputs."""
@@ -164,18 +165,10 @@ def _checkpoint_without_early_stop(
     function: _Chunk, chunk: Sequence[Tensor], checker: EncoderChecker
 ) -> Any:
     """Run a checkpoint that recomputes all the way to the outputs, so that we can compare them."""
-    # Use the context manager, because checkpoint() has no early_stop argument in torch 2.8.
-    with ExitStack() as setting:
-        setting.enter_context(set_checkpoint_early_stop(enable=False))
-
-        def run(*tensors: Tensor) -> object:
-            # The early-stop setting is global, so restore it before the encoder runs its own
-            # checkpoints.
-            setting.close()
-            return function(*tensors)
-
-        context_fn = partial(_checkpoint_contexts, checker)
-        return checkpoint(run, *chunk, use_reentrant=False, context_fn=context_fn)
+    context_fn = partial(_checkpoint_contexts, checker)
+    return checkpoint(
+        function, *chunk, use_reentrant=False, context_fn=context_fn, early_stop=False
+    )
 
 
 class _Chunk:
@@ -278,7 +271,7 @@ def _describe(leaf: object) -> str:
     return f"a value of type {type(leaf).__name__}"
 
 
-def _map_leaves(
+def _map_leaves[T](
     function: Callable[[object], object], tree: T, is_leaf: Callable[[object], bool] | None = None
 ) -> T:
     """Like ``tree_map``, but also recurse into unregistered mappings such as ``BatchEncoding``."""
@@ -305,7 +298,7 @@ def _batched_tensors(tree: object) -> list[Tensor]:
     return tensors
 
 
-def _replace_batched_tensors(tree: T, tensors: Sequence[Tensor]) -> T:
+def _replace_batched_tensors[T](tree: T, tensors: Sequence[Tensor]) -> T:
     """Return a copy of a pytree with its :func:`_batched_tensors` replaced by ``tensors``."""
     remaining = iter(tensors)
 

@@ -11,7 +11,7 @@ import numbers
 import random
 import weakref
 import zlib
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import numpy as np
 import torch
@@ -42,7 +42,6 @@ if TYPE_CHECKING:
     from ..errors import CollectivesError
     from .axes import Axis
 
-T = TypeVar("T")
 
 _SAMPLED_WEIGHTS = 8
 _VALUES_PER_WEIGHT = 256
@@ -287,7 +286,7 @@ def warm_up_sharing_in_replays(
     _from_first_rank(state, exchange, axes)
 
 
-def _from_first_rank(tree: T, exchange: Exchange, axes: Sequence[Axis]) -> T:
+def _from_first_rank[T](tree: T, exchange: Exchange, axes: Sequence[Axis]) -> T:
     with torch.no_grad():
         for axis in axes:
             tree = exchange.broadcast(tree, 0, axis=axis, shapes="same")

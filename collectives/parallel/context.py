@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import warnings
-from typing import TYPE_CHECKING, Any, TypeVar, get_args
+from typing import TYPE_CHECKING, Any, get_args
 
 from torch import Tensor, nn
 
@@ -27,14 +27,13 @@ if TYPE_CHECKING:
     from .. import Exchange
     from .axes import Axis
 
-M = TypeVar("M", bound=nn.Module)
 
 # When choosing which dimension of a patch grid to shard, accept any dimension whose largest shard
 # is within this factor of the smallest we could achieve.
 _TOLERATED_IMBALANCE = 1.1
 
 
-def context_parallel(
+def context_parallel[M: nn.Module](
     model: M,
     exchange: Exchange,
     *,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import nn
@@ -20,7 +20,6 @@ if TYPE_CHECKING:
     from .axes import Axis
     from .overrides import Override
 
-M = TypeVar("M", bound=nn.Module)
 
 # The attribute that stores a model's conversions. It's pickled and deep-copied with the model.
 _CONVERSIONS = "_parallel_conversions"
@@ -28,7 +27,7 @@ _CONVERSIONS = "_parallel_conversions"
 _CHECKED_CALLS = 3
 
 
-def remove_parallelism(model: M) -> M:
+def remove_parallelism[M: nn.Module](model: M) -> M:
     """Undo :func:`context_parallel` and :func:`domain_parallel`, in place.
 
     Afterwards, any rank can run the model on its own, the outputs are plain tensors, and you can

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor, nn
@@ -43,10 +43,8 @@ if TYPE_CHECKING:
     from .. import Exchange
     from .axes import Dims
 
-M = TypeVar("M", bound=nn.Module)
 
-
-def domain_parallel(
+def domain_parallel[M: nn.Module](
     model: M, exchange: Exchange, *, dims: Dims, methods: Sequence[str] = ("forward",)
 ) -> M:
     """Make a model split its input, and all feature maps, across ranks.

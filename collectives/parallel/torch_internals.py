@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from functools import lru_cache, wraps
 from operator import attrgetter
 from types import FunctionType
-from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import torch
 
@@ -22,8 +22,6 @@ if TYPE_CHECKING:
     from torch import Tensor
     from torch._dynamo.types import DynamoCallback
 
-R = TypeVar("R")
-T = TypeVar("T", bound=torch.Tensor)
 
 # The names that the functions below use without `explain_missing_names`. See `torch_version.py`.
 require(
@@ -44,7 +42,7 @@ require(torch.nn.Module(), "_forward_pre_hooks _forward_hooks _backward_pre_hook
 # ---- autograd ------------------------------------------------------------------------------------
 
 # The pack and unpack hooks for tensors that autograd saves for backward.
-SavedTensorsHooks: TypeAlias = "tuple[Callable[[Tensor], object], Callable[[object], Tensor]]"
+type SavedTensorsHooks = tuple[Callable[[Tensor], object], Callable[[object], Tensor]]
 
 
 def saved_tensors_hooks() -> SavedTensorsHooks | None:
@@ -100,8 +98,8 @@ disable_subclass_functions = torch._C.DisableTorchFunctionSubclass
 _DispatchKey = torch._C.DispatchKey
 
 # The types of `aten.sum.default` and `aten.sum`, respectively.
-Operator: TypeAlias = torch._ops.OpOverload
-OperatorPacket: TypeAlias = torch._ops.OpOverloadPacket
+Operator = torch._ops.OpOverload
+OperatorPacket = torch._ops.OpOverloadPacket
 
 
 class PrivateAten:
@@ -137,9 +135,7 @@ def restrict_data_assignment(cls: type[Tensor]) -> torch.library.Library:
     """
     name = "aten::_has_compatible_shallow_copy_type"
     key = "PythonTLSSnapshot"
-    original: Callable[..., Any] = _has_compatible_shallow_copy_type
-    if hasattr(torch.library, "get_kernel"):
-        original = torch.library.get_kernel(name, key).call_boxed
+    original = torch.library.get_kernel(name, key).call_boxed
 
     def check(keys: Any, x: Tensor, y: Tensor) -> Any:
         if isinstance(x, cls) != isinstance(y, cls):
@@ -154,17 +150,7 @@ def restrict_data_assignment(cls: type[Tensor]) -> torch.library.Library:
     return library
 
 
-def _has_compatible_shallow_copy_type(_keys: object, x: Tensor, y: Tensor) -> Any:
-    """Run PyTorch's built-in implementation of ``aten::_has_compatible_shallow_copy_type``.
-
-    We need this on torch 2.8, which doesn't have ``torch.library.get_kernel`` for looking up the
-    kernel that :func:`restrict_data_assignment` replaces.
-    """
-    with torch._C.DisableTorchFunction():  # A subclass would dispatch the operator again.
-        return torch.ops.aten._has_compatible_shallow_copy_type.default.decompose(x, y)
-
-
-def make_wrapper_subclass(
+def make_wrapper_subclass[T: torch.Tensor](
     cls: type[T],
     shape: Sequence[int],
     stride: Sequence[int],
@@ -184,7 +170,7 @@ def set_lazy_flags(x: Tensor, *, is_conj: bool, is_neg: bool) -> None:
     torch._C._set_neg(x, is_neg)
 
 
-def call_inside_torch_dispatch(function: Callable[[], R]) -> R:
+def call_inside_torch_dispatch[R](function: Callable[[], R]) -> R:
     """Call a function with autograd and ``__torch_function__`` off, and conjugate views enabled.
 
     This runs for every operation on a sharded tensor, so we avoid ``torch.no_grad``, which makes

@@ -16,7 +16,7 @@ from collections import deque
 from contextlib import suppress
 from dataclasses import dataclass
 from queue import Empty, SimpleQueue
-from typing import TYPE_CHECKING, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, NamedTuple
 
 import torch
 
@@ -34,7 +34,6 @@ if TYPE_CHECKING:
 
     from .._protocol.transport import Message
 
-T = TypeVar("T")
 
 # Python's recursion limits assume a stack as large as the main thread's on Linux. With a smaller
 # stack, deep recursion segfaults instead of raising an error. The stack only uses memory for the
@@ -132,7 +131,7 @@ class World:
         self._error: _SharedError | None = None
         self._failure: BaseException | None = None  # The first uncaught exception on any rank.
 
-    def run(self, program: Callable[[SimulatedTransport], T]) -> list[T]:
+    def run[T](self, program: Callable[[SimulatedTransport], T]) -> list[T]:
         """Run ``program`` on every rank and return the results in rank order.
 
         Raises:
@@ -337,7 +336,7 @@ class World:
 
     def _pause(self, rank: int) -> None:
         # The ranks can exit their dispatch modes in any order, so each needs its own copy of these
-        # global flags. In torch 2.9, a flag that's left set would disable all later compilation.
+        # global flags. Otherwise, a flag could stay set after the simulation.
         own_flags = dispatch_mode_flags()
         set_dispatch_mode_flags(self._initial_mode_flags)
         try:
@@ -354,8 +353,7 @@ class World:
     def _fail(self, rank: int, error: BaseException) -> None:
         if self._failure is None:
             self._failure = error
-            if hasattr(error, "add_note"):  # Exception notes require Python 3.11.
-                error.add_note(f"Raised on simulated rank {rank} of {self.size}.")
+            error.add_note(f"Raised on simulated rank {rank} of {self.size}.")
         if self._error is None:  # Otherwise, let each rank handle the shared error.
             self.stopping = True
 

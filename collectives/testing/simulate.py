@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import torch
 
@@ -16,11 +16,7 @@ from ..exchange import Adapter
 from ._world import SimulatedTransport, Traffic, World
 
 if TYPE_CHECKING:
-    from typing_extensions import TypeVarTuple, Unpack
-
-    Ts = TypeVarTuple("Ts")
-
-T = TypeVar("T")
+    pass
 
 
 @dataclass(frozen=True)
@@ -86,7 +82,7 @@ class Simulation:
         #: The messages and bytes delivered in the last run, by (source, destination).
         self.traffic: Mapping[tuple[int, int], Traffic] = {}
 
-    def run(self, fn: Callable[[SimulatedAdapter, Unpack[Ts]], T], *args: Unpack[Ts]) -> list[T]:
+    def run[T, *Ts](self, fn: Callable[[SimulatedAdapter, *Ts], T], *args: *Ts) -> list[T]:
         """Run ``fn(adapter, *args)`` on every rank.
 
         Args:
@@ -112,10 +108,10 @@ class Simulation:
         return world.run(run_rank)
 
 
-def simulate(
+def simulate[T, *Ts](
     world_size: int,
-    fn: Callable[[SimulatedAdapter, Unpack[Ts]], T],
-    *args: Unpack[Ts],
+    fn: Callable[[SimulatedAdapter, *Ts], T],
+    *args: *Ts,
     seed: int | None = None,
     buffered: bool = False,
 ) -> list[T]:

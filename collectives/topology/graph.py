@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence, Set
 from dataclasses import FrozenInstanceError
 from math import inf
-from typing import TYPE_CHECKING, Any, ClassVar, SupportsFloat, SupportsIndex, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, SupportsFloat, SupportsIndex
 
 import numpy as np
 
@@ -27,7 +27,6 @@ Weights = tuple[float, ...]
 # LightningCLI only parses a number if the annotation includes the built-in type.
 Integer = int | SupportsIndex
 Real = float | SupportsFloat
-T = TypeVar("T")
 WEIGHT_TOLERANCE = 1e-9  # The tolerance for weights that must sum to 1.
 
 
@@ -200,7 +199,7 @@ def check_int(
     raise TopologyError(f"{operation}: {name} must be {expected}, got {value!r}{hint}")
 
 
-def check_sequence(operation: str, name: str, values: Iterable[T]) -> tuple[T, ...]:
+def check_sequence[T](operation: str, name: str, values: Iterable[T]) -> tuple[T, ...]:
     """Return ``values`` as a tuple, or raise if it is a string, a set, a mapping or a scalar."""
     if not isinstance(values, (str, Set, Mapping)):  # Dynamo can't trace a union in torch 2.9.
         try:
@@ -513,7 +512,7 @@ def _check_weights(name: str, values: Sequence[SupportsFloat], count: int) -> We
     given = check_sequence("Graph", name, values)
     try:
         weights = tuple(float(value) for value in given)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         weights = (math.nan,)  # The check below rejects NaN.
     are_finite = all(math.isfinite(weight) for weight in weights)
     if len(weights) != count or not are_finite:

@@ -8,7 +8,6 @@ import random
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import TypeVar
 from unittest.mock import patch
 
 import pytest
@@ -30,8 +29,6 @@ from tests.support.language_models import NanoGPT
 from tests.support.operations import OPERATIONS, example, reference
 from tests.support.variants import Forward, layers_and_variants
 
-T = TypeVar("T")
-
 pytestmark = pytest.mark.filterwarnings("ignore:The CUDA Graph is empty")
 
 
@@ -48,7 +45,7 @@ def capturing() -> Iterator[CUDAGraph]:
         yield graph
 
 
-def capture(step: Callable[[], T], warmup_steps: int = 1) -> tuple[CUDAGraph, T]:
+def capture[T](step: Callable[[], T], warmup_steps: int = 1) -> tuple[CUDAGraph, T]:
     """Return the graph of a step, and the tensors to which each replay writes its results."""
     for _ in range(warmup_steps):
         step()

@@ -19,11 +19,8 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Mesh, Ring
-from collectives._utils.torch_internals import (
-    default_store,
-    process_groups,
-    user_and_private_groups,
-)
+from collectives._utils.torch_internals import default_store, process_groups
+from collectives._utils.torch_internals.private_groups import user_and_private_groups
 from collectives.errors import ExchangeError
 from tests.support import accelerator, cuda_emulator
 

@@ -178,7 +178,7 @@ def test_ranks_that_only_send_or_only_receive_are_not_idle(operation: str, rank:
 
     model = make_model(training_step=training_step)
     line = Exchange(Mesh((2,), periodic=False), LightningAdapter(model))
-    with mock.patch.object(ddp_guard, "counter_store", side_effect=AssertionError):
+    with mock.patch.object(ddp_guard, "run_store", side_effect=AssertionError):
         make_trainer().fit(model, loader(rank))
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 import traceback
 from collections.abc import Callable
 from pathlib import Path
@@ -66,8 +65,6 @@ def our_frames(error: BaseException) -> list[str]:
     """Return the names of the library's functions in the traceback."""
     frames = traceback.extract_tb(error.__traceback__)
     ours = [frame for frame in frames if any(map(Path(frame.filename).is_relative_to, LIBRARY))]
-    if sys.version_info < (3, 11):  # A bare `raise` restores the frame that contains it.
-        ours = ours[1:]
     return [frame.name for frame in ours]
 
 

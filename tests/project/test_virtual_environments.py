@@ -78,18 +78,17 @@ def test_scripts_can_be_parsed_by_old_pythons() -> None:
 @pytest.mark.parametrize(
     ("target", "variable", "version", "problem", "supported"),
     [
-        ("demo", "PYTHON", "3.9.18", "too old", "3.10 to 3.15"),
-        ("test", "PYTHON", "3.16.0", "too new", "3.10 to 3.15"),
-        ("test-cuda", "PYTHON", "3.10.13", "too old", "3.11 to 3.15"),
-        ("test-cuda-older", "PYTHON", "3.15.1", "too new", "3.10 to 3.14"),
-        ("test-oldest", "PYTHON_OLDEST", "3.11.7", "too new", "3.10"),
-        ("test-newest", "PYTHON_NEWEST", "3.12.1", "too old", "3.13 to 3.15"),
+        ("demo", "PYTHON", "3.13.0", "too old", "3.14 to 3.15"),
+        ("test", "PYTHON", "3.16.0", "too new", "3.14 to 3.15"),
+        ("test-cuda", "PYTHON_NEWEST", "3.10.13", "too old", "3.14 to 3.15"),
+        ("test-cuda-older", "PYTHON", "3.15.1", "too new", "3.14"),
+        ("test-oldest", "PYTHON", "3.15.1", "too new", "3.14"),
     ],
 )
 def test_unsupported_python_is_explained_and_the_hint_works(
     target: str, variable: str, version: str, problem: str, supported: str
 ) -> None:
-    fake_python("3.11.7", name="python3")
+    fake_python("3.14.8", name="python3")
     result = run("make", target, **{variable: fake_python(version)})
     assert result.returncode != 0
     assert f"is Python {version}, which is {problem}" in result.stderr
@@ -101,32 +100,29 @@ def test_unsupported_python_is_explained_and_the_hint_works(
     assert installs() == [suggested]
 
 
-@pytest.mark.parametrize("target", ["lint", "matrix"])
-def test_target_may_support_fewer_pythons_than_its_environment(target: str) -> None:
+def test_target_may_support_fewer_pythons_than_its_environment() -> None:
     fake_python("3.15.1", name="python3")
     assert run("make", "demo").returncode == 0
-    assert "need Python 3.10 to 3.14" in run("make", target).stderr
+    assert "need Python 3.14." in run("make", "matrix").stderr
     assert installs() == ["3.15.1"]
 
 
 def test_missing_python_is_explained() -> None:
-    fake_python("3.11.7", name="python3")
-    assert (
-        "python2.99 wasn't found" in run("make", "test-oldest", "PYTHON_OLDEST=python2.99").stderr
-    )
+    fake_python("3.14.8", name="python3")
+    assert "python2.99 wasn't found" in run("make", "test-cuda", "PYTHON_NEWEST=python2.99").stderr
 
 
 def test_environment_keeps_its_python_until_another_one_is_chosen() -> None:
     fake_python("3.9.18", name="python3")
-    first, second = fake_python("3.12.1"), fake_python("3.13.0")
+    first, second = fake_python("3.14.1"), fake_python("3.15.0")
     for choice in ([f"PYTHON={first}"], [], [f"PYTHON={first}"]):
         assert run("make", "demo", *choice).returncode == 0
     assert run("make", "demo", "PYTHON=python3").returncode != 0
     assert run("make", "demo").returncode == 0
-    assert installs() == ["3.12.1"]
+    assert installs() == ["3.14.1"]
 
     assert run("make", "demo", f"PYTHON={second}").returncode == 0
-    assert installs() == ["3.12.1", "3.13.0"]
+    assert installs() == ["3.14.1", "3.15.0"]
 
 
 def test_failed_first_installation_starts_over() -> None:
@@ -135,38 +131,38 @@ def test_failed_first_installation_starts_over() -> None:
     leftover = Path(".venv-cpu/half-installed")
     leftover.mkdir()
 
-    fake_python("3.12.1", name="python3")
+    fake_python("3.14.1", name="python3")
     assert run("make", "demo").returncode == 0
-    assert installs() == ["3.14.0", "3.12.1"]
+    assert installs() == ["3.14.0", "3.14.1"]
     assert not leftover.exists()
 
 
 def test_interrupted_creation_starts_over() -> None:
-    interpreter = Path("bin", fake_python("3.12.1", name="python3"))
+    interpreter = Path("bin", fake_python("3.14.1", name="python3"))
     # Like Ctrl-C, this signals make and all its children.
     interpreter.write_text(interpreter.read_text().replace('"$3/bin" &&', '"$3/bin" && kill 0 &&'))
     assert run("make", "demo").returncode != 0
 
-    fake_python("3.12.1", name="python3")
+    fake_python("3.14.1", name="python3")
     assert run("make", "demo").returncode == 0
-    assert installs() == ["3.12.1"]
+    assert installs() == ["3.14.1"]
 
 
 @pytest.mark.parametrize("kill", ["kill 0", "kill -9 $$"], ids=["all processes", "only pip"])
 def test_interrupted_second_installation_starts_over(kill: str) -> None:
-    fake_python("3.12.1", name="python3")
+    fake_python("3.14.1", name="python3")
     assert run("make", "demo").returncode == 0
     during_next_install(f"touch .venv-cpu/half-installed && {kill}")
     assert run("make", "test").returncode != 0
     assert Path(".venv-cpu/half-installed").exists()
 
     assert "Recreating .venv-cpu with python3." in run("make", "demo").stdout
-    assert installs() == ["3.12.1", "3.12.1"]
+    assert installs() == ["3.14.1", "3.14.1"]
     assert not Path(".venv-cpu/half-installed").exists()
 
 
 def test_second_make_waits_for_a_running_installation() -> None:
-    fake_python("3.12.1", name="python3")
+    fake_python("3.14.1", name="python3")
     assert run("make", "demo").returncode == 0
     # Keep installing until the other make has printed something, e.g. that it's waiting.
     other_make = "(make -s demo > other 2>&1 &) && until test -s other; do sleep 0.01; done"
@@ -179,27 +175,27 @@ def test_second_make_waits_for_a_running_installation() -> None:
 
 
 def test_failed_second_installation_keeps_the_environment() -> None:
-    fake_python("3.12.1", name="python3")
+    fake_python("3.14.1", name="python3")
     assert run("make", "demo").returncode == 0
     interpreter = Path(".venv-cpu/bin/python")
     interpreter.write_text(interpreter.read_text().replace("exit 0", "exit 1"))
     assert "pip couldn't install" in run("make", "test").stderr
 
     assert run("make", "demo").returncode == 0
-    assert installs() == ["3.12.1", "3.12.1"]  # The second one is the attempt that failed.
+    assert installs() == ["3.14.1", "3.14.1"]  # The second one is the attempt that failed.
 
 
 def test_environment_is_recreated_if_its_python_was_uninstalled() -> None:
-    fake_python("3.12.1", name="python3")
+    fake_python("3.14.1", name="python3")
     run("make", "demo")
     Path(".venv-cpu/bin/python").unlink()
     assert run("make", "demo").returncode == 0
-    assert installs() == ["3.12.1", "3.12.1"]
+    assert installs() == ["3.14.1", "3.14.1"]
 
 
 @pytest.mark.parametrize("name", ["cpu", "cuda", "cuda-older", "gpu", "oldest", "newest", "mpi"])
 def test_directory_that_we_did_not_create_is_left_alone(name: str) -> None:
-    fake_python("3.12.1", name="python3")
+    fake_python("3.14.1", name="python3")
     directory = Path(f".venv-{name}")
     directory.mkdir()
     (directory / "mine").touch()
@@ -209,7 +205,7 @@ def test_directory_that_we_did_not_create_is_left_alone(name: str) -> None:
 
 
 def test_users_venv_is_left_alone() -> None:
-    fake_python("3.12.1", name="python3")
+    fake_python("3.14.1", name="python3")
     Path(".venv").mkdir()
     assert run("make", "demo", "test").returncode == 0
     assert not list(Path(".venv").iterdir())

@@ -180,7 +180,7 @@ def test_fabric_saves_while_it_handles_one_ranks_exception(
         if rank == 1:
             raise ValueError("bad batch")  # noqa: TRY301
         wrapped(batches(rank)[0])
-    except (ValueError, ExchangeError):
+    except ValueError, ExchangeError:
         fabric.save(tmp_path / "last.ckpt", {"model": model.state_dict()})
     for other, saved in enumerate(read_checkpoint(tmp_path / "last.ckpt")):
         assert_same(saved["model"], Reference(EXPERTS, world_size).state(other))

@@ -13,7 +13,6 @@ import math
 import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import TypeVar
 
 import pytest
 import torch
@@ -22,8 +21,6 @@ import torch.distributed as dist
 from tests.support import cuda_emulator
 from tests.support.hosts import Cluster, Job, LocalHost, missing_requirement, record
 from tests.support.hosts.cluster import Program, Variables
-
-T = TypeVar("T")
 
 RANKS_PER_NODE = 8
 
@@ -83,7 +80,7 @@ def init_process_group(backend: str) -> torch.device:
     return device
 
 
-def in_single_process(function: Callable[[], T]) -> T:
+def in_single_process[T](function: Callable[[], T]) -> T:
     """Call a function in a fork and return its result.
 
     Use this for reference results. A backward pass in pytest's own process could start autograd's

@@ -14,7 +14,7 @@ import warnings
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 from unittest import mock
 
 import pytest
@@ -28,7 +28,6 @@ from collectives.parallel import full_tensor, set_gather_debug_mode, shard
 from collectives.testing import simulate
 from collectives.testing._world import World
 
-T = TypeVar("T")
 Observations = dict[str, Any]
 # Ways to start the backward pass. Each one gives the operation a different kind of output gradient.
 Backward = Literal["gathered loss", "sharded loss", "plain gradient", "second order"]
@@ -85,7 +84,7 @@ def shardings(call: Call, rng: random.Random) -> Iterator[Sharding]:
             yield Sharding(mesh, zigzag, chosen, rng.choice(BACKWARDS))
 
 
-def some(items: Sequence[T], count: int, rng: random.Random) -> list[T]:
+def some[T](items: Sequence[T], count: int, rng: random.Random) -> list[T]:
     return rng.sample(items, min(count, len(items)))
 
 

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from collectives._utils.bytecode import fate_of_result, names_in_call
+from collectives._utils.bytecode import is_discarded, names_in_call
 from collectives._utils.call_site import CallSite
 
 SCOPES = [
@@ -42,10 +42,7 @@ def stacks_of_calls(source: str) -> list[list[CallSite]]:
 
 
 def fates(source: str) -> set[str]:
-    return {
-        next(fate for fate in map(fate_of_result, stack) if fate != "collected")
-        for stack in stacks_of_calls(source)
-    }
+    return {"discarded" if is_discarded(x[0]) else "used" for x in stacks_of_calls(source)}
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import FullyShardedDataParallel, fully_shard
 
-from collectives._utils.torch_internals import fsdp2_units
+from collectives._utils.torch_internals.fsdp2 import fsdp2_units
 from collectives.parallel import torch_internals as internals
 from tests.support.fake_world import fake_world
 

@@ -21,6 +21,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from collectives import Adapter, Exchange, Ring, rank_local
 from collectives._utils import torch_internals as internals
+from collectives._utils.torch_internals import checkpoints, fsdp2, private_groups
 from collectives._utils.torch_version import missing_name_error
 from collectives.nn import ring_attention
 from collectives.parallel import torch_internals as parallel_internals
@@ -28,7 +29,7 @@ from collectives.testing import simulate
 from tests.support.docs import ROOT
 from tests.support.fake_world import fake_world
 
-VERSIONS = rf"supports torch 2\.8 to [\d.]+, and torch {re.escape(torch.__version__)} is missing"
+VERSIONS = rf"supports torch 2\.10 to [\d.]+, and torch {re.escape(torch.__version__)} is missing"
 
 # Private attributes that don't need a check, because they're optional or don't belong to PyTorch.
 UNCHECKED = {
@@ -52,7 +53,9 @@ def test_the_message_has_the_tested_versions() -> None:
     assert f"2.{minors[0]} to 2.{minors[-1]}," in str(missing_name_error(AttributeError()))
 
 
-@pytest.mark.parametrize("module", [internals, parallel_internals])
+@pytest.mark.parametrize(
+    "module", [internals, checkpoints, fsdp2, private_groups, parallel_internals]
+)
 def test_every_private_attribute_is_checked(module: ModuleType) -> None:
     """Module-level code is covered by the import, and a decorated function by its decorator."""
     tree = ast.parse(inspect.getsource(module))
@@ -157,8 +160,8 @@ def test_a_missing_name_of_fsdp2(name: str, monkeypatch: pytest.MonkeyPatch) -> 
     monkeypatch.setattr(table, weakref.WeakKeyDictionary())  # Hide the layer from other tests.
     with fake_world(rank=0, size=2):
         _layer = fully_shard(nn.Linear(2, 2), mesh=init_device_mesh("cpu", (2,)))
-        [unit] = internals.fsdp2_units()
+        [unit] = fsdp2.fsdp2_units()
         owner = unit._group if hasattr(unit._group, name) else inspect.getmodule(type(unit._group))
         monkeypatch.delattr(owner, name)
         with is_reported(name):
-            internals.fsdp2_units()
+            fsdp2.fsdp2_units()

@@ -3,7 +3,7 @@ description: Installs Python, restores the pip cache and frees up disk space for
 inputs:
   python:
     description: The Python version to install.
-    default: "3.11"
+    default: "3.14"
   emulator:
     description: Whether the job installs torch's CUDA libraries, which the emulator needs.
     default: "false"
@@ -11,7 +11,7 @@ runs:
   using: composite
   steps:
     # GitHub only guarantees 14 GB of disk space. The environments for the pre-merge checks take
-    # 9 GB, and pip keeps two copies of each download.
+    # 13 GB, and pip keeps two copies of each download.
     - name: Free disk space
       if: inputs.emulator == 'true'
       shell: bash

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 from functools import cache
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -13,7 +13,6 @@ from torch import Tensor
 
 from collectives import Exchange
 
-T = TypeVar("T")
 Side = Callable[[Any], object]
 Inputs = Callable[[int], Any]
 
@@ -94,6 +93,6 @@ def images(layout: torch.memory_format) -> Tensor:
     return torch.randn(4, 64, 64, 64).contiguous(memory_format=layout)
 
 
-def on_source(value: T) -> T | None:
+def on_source[T](value: T) -> T | None:
     """Return ``value`` on rank 0 and ``None`` on the other ranks."""
     return value if dist.get_rank() == 0 else None

@@ -29,13 +29,13 @@ from ..._utils.torch_internals import (
     function_module,
     is_hook_node,
     is_plain_backward,
-    is_sharded_parameter,
     is_sparse_embedding_node,
     is_to_local_node,
     pytree,
     running_node,
     transforms_active,
 )
+from ..._utils.torch_internals.fsdp2 import is_sharded_parameter
 from ..arguments import are_plain
 from ..order import TOKEN_SHAPE
 from .derivatives import none_at

@@ -15,6 +15,8 @@ from hashlib import sha256
 from pathlib import Path
 from typing import NamedTuple
 
+from ..._runtime.node import boot_id
+
 TIMED_OUT = "no response"
 
 _IFF_RUNNING = 0x40
@@ -64,15 +66,6 @@ def is_local(address: str) -> bool:
         probe.bind((address, 0))
         return True
     return False
-
-
-def resolve(name: str) -> list[str]:
-    """Return the IP addresses for a hostname, or an empty list if it doesn't resolve."""
-    try:
-        entries = socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)
-    except (OSError, UnicodeError):
-        return []
-    return [str(socket_address[0]) for *_, socket_address in entries]
 
 
 def source_address(destination: str) -> str | None:
@@ -131,14 +124,12 @@ def _read_address(entry: _Ifaddrs) -> str | None:
 def network_identity() -> str:
     """Return an ID that's the same for all processes that share a loopback interface."""
     try:
-        kernel = Path("/proc/sys/kernel/random/boot_id").read_text()
         namespace = Path("/proc/self/ns/net").stat().st_ino
     except OSError:
-        kernel = socket.gethostname()
         namespace = 0
     # Include the addresses, since they're all that distinguishes VMs restored from the same
     # snapshot. Sort them because gVisor may list them in a different order each time.
-    facts = (kernel, namespace, sorted(list_addresses()))
+    facts = (boot_id(), namespace, sorted(list_addresses()))
     return sha256(repr(facts).encode()).hexdigest()[:16]
 
 

@@ -40,7 +40,6 @@ from torch.distributed import Store  # type: ignore[attr-defined]  # not in __al
 from ..._protocol import records
 from ..._protocol.dissemination import dissemination
 from ..._protocol.transport import ConnectionLostError, TransportTimeoutError
-from ..._runtime.store import describe_key, read_records, wait_for_keys
 from ..._runtime.timeouts import start_daemon
 from ..._utils.torch_internals import new_gloo_backend
 from ...errors import PeerLost
@@ -53,6 +52,7 @@ if TYPE_CHECKING:
     import torch.distributed as dist
     from torch import Tensor
 
+    from ..store import CheckedStore
     from .gloo import Backend
 
 _MAX_MESSAGE_BYTES = 4 << 10
@@ -190,7 +190,7 @@ class PairwiseBackend:
 
     # ---- startup ---------------------------------------------------------------------------------
 
-    def start(self, store: Store, deadline: float) -> None:
+    def start(self, store: CheckedStore, deadline: float) -> None:
         """Share every rank's port, then run a barrier. All ranks must call this.
 
         The barrier keeps rank 0 and its store alive until every rank has the ports. It also detects
@@ -235,21 +235,21 @@ class PairwiseBackend:
                 raise
             raise PeerLost(_EXITED.format(peer)) from error
 
-    def _share_ports(self, store: Store, deadline: float) -> _Directory:
+    def _share_ports(self, store: CheckedStore, deadline: float) -> _Directory:
         """Send our port to rank 0, which publishes all the ports using a few bytes per rank."""
-        records.write_record(store, f"port/{self._rank}", self._local_address)
+        store.write(f"port/{self._rank}", self._local_address)
         if self._rank == 0:
             keys = {rank: f"port/{rank}" for rank in range(self._size)}
-            listeners = read_records(store, keys, SocketAddress, deadline, rank=0, num_pollers=1)
+            listeners = store.gather(keys, SocketAddress, deadline, num_pollers=1)
             directory = _Directory(secrets.token_hex(16), listeners)
-            store.set("ports", zlib.compress(records.encode(directory)))  # type: ignore[arg-type]
+            store.raw.set("ports", zlib.compress(records.encode(directory)))  # type: ignore[arg-type]
             return directory
 
-        wait_for_keys(store, {0: "ports"}, deadline, rank=self._rank, num_pollers=self._size)
-        data = store.get("ports")
+        store.wait_for({0: "ports"}, deadline, num_pollers=self._size)
+        data = store.raw.get("ports")
         with suppress(zlib.error):  # parse() reports data that isn't compressed.
             data = zlib.decompressobj().decompress(data, _MAX_DIRECTORY_BYTES)
-        what = describe_key("ports", self._rank)
+        what = store.describe("ports")
         directory = records.parse(_Directory, data, what, max_bytes=_MAX_DIRECTORY_BYTES)
         if len(directory.listeners) != self._size:
             raise records.malformed(what, data, f"expected {self._size} ports")
@@ -340,7 +340,7 @@ class PairwiseBackend:
                 while not self._closed.is_set():
                     if _wait_until_readable([sock]):
                         return sock.recv(1) == _ACKNOWLEDGMENT
-        except (TimeoutError, ConnectionResetError, BrokenPipeError):
+        except TimeoutError, ConnectionResetError, BrokenPipeError:
             pass  # If the peer has exited, the next attempt will be refused.
         except OSError as error:
             if error.errno not in _NETWORK_ERRORS:

@@ -26,9 +26,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, NamedTuple
 
 from ..._protocol.description import format_ranks
-from ..._protocol.records import write_record
 from ..._protocol.transport import memory_of
-from ..._runtime.store import read_records
 from ..._runtime.timeouts import start_daemon
 from .address import loopback_address
 from .gloo import PROBE_TAG
@@ -38,7 +36,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
     from torch import Tensor
-    from torch.distributed import Store  # type: ignore[attr-defined]  # not in __all__
+
+    from ..store import CheckedStore
 
 REPLACES_GLOO = sys.platform != "linux"
 # Read the hostname at import. macOS renames a laptop when it joins a different network, and the
@@ -70,8 +69,8 @@ class TcpBackend:
         ExchangeTimeout: A rank didn't publish its port in time.
     """
 
-    def __init__(self, store: Store, rank: int, size: int, timeout: float) -> None:
-        sockets = _connect_all(store, rank, size, deadline=time.monotonic() + timeout)
+    def __init__(self, store: CheckedStore, timeout: float) -> None:
+        sockets = _connect_all(store, deadline=time.monotonic() + timeout)
         # Reentrant, because a signal handler may post a message while its thread holds the lock.
         self._lock = threading.RLock()
         self._pairs = {peer: _Pair(sock, self._lock) for peer, sock in sockets.items()}
@@ -323,18 +322,20 @@ class _Ports(NamedTuple):
     outgoing: list[int]
 
 
-def _connect_all(store: Store, rank: int, size: int, deadline: float) -> dict[int, socket.socket]:
+def _connect_all(store: CheckedStore, deadline: float) -> dict[int, socket.socket]:
     """Accept higher ranks, then connect to lower ranks. Return the sockets, keyed by peer.
 
     Any process can connect, but only a real peer can connect from the source port that it bound and
     published. So we never read from an unknown process or block waiting for one.
     """
+    rank = store.rank
+    size = store.size
     address = loopback_address()
     family = family_of(address)
 
     def ports_of(peer: int) -> _Ports:
         keys = {peer: f"ports/{peer}"}
-        ports: _Ports = read_records(store, keys, _Ports, deadline, rank=rank, num_pollers=size)[0]
+        ports: _Ports = store.gather(keys, _Ports, deadline, num_pollers=size)[0]
         return ports
 
     listener = socket.create_server((address, 0), family=family, backlog=socket.SOMAXCONN)
@@ -343,7 +344,7 @@ def _connect_all(store: Store, rank: int, size: int, deadline: float) -> dict[in
         for sock in sockets.values():
             sock.bind((address, 0))
         outgoing = [sock.getsockname()[1] for sock in sockets.values()]
-        write_record(store, f"ports/{rank}", _Ports(listener.getsockname()[1], outgoing))
+        store.write(f"ports/{rank}", _Ports(listener.getsockname()[1], outgoing))
 
         missing = {(address, ports_of(peer).outgoing[rank]): peer for peer in range(rank + 1, size)}
         while missing:

@@ -9,7 +9,7 @@ graph or not at all. The other is the ``deprecate_kwarg`` decorator, whose wrapp
 from __future__ import annotations
 
 from functools import cache, partial
-from typing import TYPE_CHECKING, TypeGuard, TypeVar, cast
+from typing import TYPE_CHECKING, TypeGuard, cast
 
 import torch
 
@@ -22,12 +22,11 @@ if TYPE_CHECKING:
 
     from torch import nn
 
-F = TypeVar("F", bound="Callable[..., object]")
 
 _CHECKPOINT = "_gradient_checkpointing_func"  # private transformers API
 
 
-def compile_only_callees(function: F) -> F:
+def compile_only_callees[F: Callable[..., object]](function: F) -> F:
     """Run a function eagerly, but let ``torch.compile`` compile the functions that it calls."""
     skipped = inline_or_skip(function)  # Otherwise, Dynamo would re-examine it on every call.
     return cast("F", torch.compiler.disable(skipped, recursive=False))

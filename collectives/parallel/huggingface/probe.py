@@ -104,7 +104,7 @@ def _succeeds(test: Callable[[], object]) -> bool:
     """
     try:
         return test() is not False
-    except (ExchangeError, torch.OutOfMemoryError):
+    except ExchangeError, torch.OutOfMemoryError:
         raise
     except Exception:  # noqa: BLE001
         return False

@@ -49,10 +49,10 @@ if TYPE_CHECKING:
     from ..conversion import Conversion
 
 # These packages are optional, so type checkers can't see their classes.
-Trainer: TypeAlias = Any
-Accelerator: TypeAlias = Any
-PreparedLoader: TypeAlias = Any
-PreparedScheduler: TypeAlias = Any
+type Trainer = Any
+type Accelerator = Any
+type PreparedLoader = Any
+type PreparedScheduler = Any
 
 _OPERATION = "HFTrainerAdapter"
 _WITHOUT_REPLICATE = (
@@ -383,7 +383,7 @@ def _call_with_replica_count(
 
 
 if TYPE_CHECKING:
-    _AcceleratorBase: TypeAlias = Any
+    _AcceleratorBase: TypeAlias = Any  # noqa: UP040 - A `type` alias can't be a base class.
 else:
     _AcceleratorBase = object
 

@@ -18,7 +18,7 @@ import inspect
 from collections.abc import Callable, Mapping, Sequence
 from enum import Enum, auto
 from functools import lru_cache, partial
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 import torch.nn.functional as F  # noqa: N812 - the conventional alias
@@ -29,7 +29,6 @@ from ..torch_internals import Operator, OperatorPacket
 from .gather_debug import RuleRejection, current_operation, current_rejection
 
 Function = Callable[..., Any]
-Rule = TypeVar("Rule", bound=Function)
 
 
 class OpCategory(Enum):
@@ -74,7 +73,7 @@ def require(condition: object, need: str) -> None:
         raise NoRuleError(need)
 
 
-def function_rule(*functions: Function | OpCategory) -> Callable[[Rule], Rule]:
+def function_rule[Rule: Function](*functions: Function | OpCategory) -> Callable[[Rule], Rule]:
     """Register a rule for functions and methods, such as ``torch.sum`` and ``Tensor.sum``.
 
     Keyword arguments are normalized: ``input=`` becomes the first positional argument, and
@@ -97,7 +96,9 @@ def function_rule(*functions: Function | OpCategory) -> Callable[[Rule], Rule]:
     return register
 
 
-def operator_rule(*operators: Operator | OperatorPacket | OpCategory) -> Callable[[Rule], Rule]:
+def operator_rule[Rule: Function](
+    *operators: Operator | OperatorPacket | OpCategory,
+) -> Callable[[Rule], Rule]:
     """Register a rule for operators (e.g. ``aten.flip``) or overloads (e.g. ``aten.max.dim``).
 
     We first try the rules for a call's overload, then for its operator, then for its
@@ -190,7 +191,7 @@ def _try_rules(
     for rule in rules:
         try:
             return rule(func, *args, **kwargs)
-        except NoRuleError as error:  # noqa: PERF203 - Few operators have two rules.
+        except NoRuleError as error:
             rejection = RuleRejection(func, need=str(error))
 
     rejection_token = current_rejection.set(rejection)

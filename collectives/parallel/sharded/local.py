@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import math
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import torch
 from torch import Tensor
@@ -55,14 +55,13 @@ if TYPE_CHECKING:
 
     from ...topology import Cartesian
 
-T = TypeVar("T")
 # A tensor's dimensions in memory order, from outermost to innermost, e.g. (0, 2, 3, 1) for
 # channels-last. None means contiguous.
 Order = tuple[int, ...] | None
 
 
 @disable_compile
-def full_tensor(tree: T) -> T:
+def full_tensor[T](tree: T) -> T:
     """Replace every :class:`ShardedTensor` in a pytree with a plain copy of the full tensor.
 
     All ranks that share the tensor must call this function. The result is differentiable, as long
@@ -110,7 +109,7 @@ def localize(x: Tensor, layout: Layout) -> Tensor:
     return _localize(x, own_layout, summed_axes)
 
 
-def replicate(x: T, layout: Layout, *, owns_grad: bool = False) -> T:
+def replicate[T](x: T, layout: Layout, *, owns_grad: bool = False) -> T:
     """Return all of ``x`` (e.g. a weight) for use with this rank's rows under ``layout``.
 
     Args:

@@ -6,7 +6,6 @@ A failure is usually a segmentation fault when the graph is freed, so the tests 
 from __future__ import annotations
 
 import gc
-import sys
 import threading
 import weakref
 from collections.abc import Callable
@@ -57,9 +56,7 @@ def deepen(x: Tensor, depth: int = DEPTH) -> Tensor:
 
 
 def run_on_the_stack_of_windows(function: Callable[[], object]) -> None:
-    # Python 3.13 frees containers to a depth of 3,000 on Windows, but of 10,000 elsewhere.
-    recurses_deeper = sys.version_info[:2] == (3, 13) and sys.platform != "win32"
-    threading.stack_size((3 if recurses_deeper else 1) * 1024 * 1024)
+    threading.stack_size(1024 * 1024)
     with ThreadPoolExecutor(1) as pool:
         pool.submit(function).result()
         pool.submit(gc.collect).result()

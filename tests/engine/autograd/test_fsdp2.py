@@ -25,7 +25,7 @@ from adapters.lightning import LightningAdapter
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring, functional
 from collectives._engine.autograd import fsdp
-from collectives._network.rendezvous import group_store
+from collectives._network.store import CheckedStore, run_store
 from collectives._runtime.store import single_process_store
 from collectives._utils import torch_internals
 from collectives.errors import ExchangeMismatch, MalformedRecord, PeerLost
@@ -451,12 +451,12 @@ def test_only_the_first_passes_use_the_store(
     rank: int, hybrid: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def count_requests(*args: Any, **kwargs: Any) -> mock.Mock:
-        stores.append(mock.Mock(wraps=group_store(*args, **kwargs)))
-        return stores[-1]
+        stores.append(mock.Mock(wraps=run_store(*args, **kwargs).scope("fsdp2")))
+        return mock.Mock(scope=lambda _: stores[-1])
 
     stores: list[mock.Mock] = []
     walk = mock.Mock(wraps=fsdp._find_usages)
-    monkeypatch.setattr(fsdp, "group_store", count_requests)
+    monkeypatch.setattr(fsdp, "run_store", count_requests)
     monkeypatch.setattr(fsdp, "_find_usages", walk)
     exchange = Exchange(Ring, RawDDPAdapter())
     mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("column", "row"))
@@ -472,6 +472,11 @@ def test_only_the_first_passes_use_the_store(
     assert walk.call_count == 3
 
 
+def use_store(store, rank, monkeypatch):
+    checked = CheckedStore(store, rank, 2)
+    monkeypatch.setattr(fsdp, "run_store", lambda *_: mock.Mock(scope=lambda _: checked))
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("is_gone", [False, True])
 @pytest.mark.ranks(2)
@@ -483,7 +488,7 @@ def test_training_goes_on_without_the_store(
     store.compare_set.side_effect = dist.DistError if is_gone else lambda *_: Event().wait()
     monkeypatch.setattr(fsdp, "_WAIT_SECONDS", 0.05)
     if rank == 0:
-        monkeypatch.setattr(fsdp, "group_store", lambda *_, **__: store)
+        use_store(store, rank, monkeypatch)
         monkeypatch.setattr(fsdp, "_TIMEOUT_SECONDS", 1)
     exchange = Exchange(Ring, RawDDPAdapter())
     model = sharded_net()
@@ -502,12 +507,12 @@ def test_malformed_record_of_the_check_fails_the_backward_pass(
 ) -> None:
     store = single_process_store()
     store.set("1/7", '[0, [["first", "once", false]]]')
-    monkeypatch.setattr(fsdp, "group_store", lambda *_, **__: store)
+    use_store(store, rank, monkeypatch)
     monkeypatch.setattr(torch_internals, "count_collectives", lambda _: 7)
     exchange = Exchange(Ring, RawDDPAdapter())
     loss = exchange.join(sharded_net()(data(rank), exchange.shift))
     dist.barrier()  # Otherwise a rank could learn of the error in its forward pass.
-    with pytest.raises(MalformedRecord, match="FSDP2 check record in the store is malformed"):
+    with pytest.raises(MalformedRecord, match=r"'1/7' in the store \(rank . of 2\) is malformed"):
         loss.backward()
 
 

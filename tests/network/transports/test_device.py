@@ -12,7 +12,10 @@ import torch.distributed as dist
 
 from collectives._network.transports.device import MAX_BATCH_SIZE, split_into_batches
 from collectives._protocol.transport import Message
-from collectives._utils.torch_internals import errors_of_private_group, new_private_group
+from collectives._utils.torch_internals.private_groups import (
+    errors_of_private_group,
+    new_private_group,
+)
 
 
 def test_batches_of_all_ranks_complete_without_deadlock() -> None:

@@ -22,8 +22,10 @@ from torch.distributed import FileStore  # type: ignore[attr-defined]  # not in 
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring
-from collectives._network.transports import intra_node
-from collectives._network.transports.intra_node import IntraNodeTransport, connect, node_identity
+from collectives._network.store import CheckedStore
+from collectives._network.transports import intra_node, intra_node_setup
+from collectives._network.transports.intra_node import IntraNodeTransport
+from collectives._network.transports.intra_node_setup import connect, node_identity
 from collectives._protocol.transport import (
     ConnectionLostError,
     Message,
@@ -51,7 +53,7 @@ def run(size: int, program: Callable[[int, IntraNodeTransport], None]) -> None:
     store = single_process_store()
 
     def rank(number: int) -> None:
-        host = connect(store, number, range(size), 20)
+        host = connect(CheckedStore(store, number, size), range(size), 20)
         assert host is not None
         program(number, host)
 
@@ -209,7 +211,7 @@ def test_killed_peer_is_detected_despite_a_surviving_child(
     store, pids = FileStore(str(tmp_path / "store"), 2), FileStore(str(tmp_path / "pids"), 2)
     child = os.fork()
     if child == 0:
-        host = connect(store, 1, range(2), 20)
+        host = connect(CheckedStore(store, 1, 2), range(2), 20)
         assert host is not None
         host.send_envelope(0, [b"last"])
         worker = os.fork()  # Fork a child, as a DataLoader does.
@@ -217,7 +219,7 @@ def test_killed_peer_is_detected_despite_a_surviving_child(
             pids.set("worker", str(worker))
         time.sleep(60)
         os._exit(1)
-    host = connect(store, 0, range(2), 20)
+    host = connect(CheckedStore(store, 0, 2), range(2), 20)
     assert host is not None
     worker = int(pids.get("worker"))
     os.kill(child, signal.SIGKILL)
@@ -275,18 +277,18 @@ def test_payloads_use_gloo_if_remote_reads_are_denied(
 
 @pytest.mark.parametrize("size", [2, 3])
 def test_foreign_process_cannot_pose_as_a_rank(size: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    listen = intra_node._Connector.listen
+    listen = intra_node_setup._Connector.listen
     intruder = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
 
     def listen_and_intrude(
-        self: intra_node._Connector, stack: ExitStack
-    ) -> intra_node._ProcessClaim:
+        self: intra_node_setup._Connector, stack: ExitStack
+    ) -> intra_node_setup._ProcessClaim:
         endpoint = listen(self, stack)
         if self._rank == 0:
             if not (child := os.fork()):
                 if os.geteuid() == 0:
                     os.setuid(65534)
-                intruder.connect(intra_node._socket_name(endpoint.token))
+                intruder.connect(intra_node_setup._socket_name(endpoint.token))
                 intruder.send(b"1")
                 os._exit(0)
             assert os.waitpid(child, 0)[1] == 0
@@ -297,7 +299,7 @@ def test_foreign_process_cannot_pose_as_a_rank(size: int, monkeypatch: pytest.Mo
         wait(send(host, (rank + 1) % size, data(4)) + receive(host, (rank - 1) % size, secret))
         assert secret.tolist() == [7] * 4
 
-    monkeypatch.setattr(intra_node._Connector, "listen", listen_and_intrude)
+    monkeypatch.setattr(intra_node_setup._Connector, "listen", listen_and_intrude)
     with intruder:
         run(size, program)
         # The ranks read a greeting from the same user, but reset connections from other users.

@@ -25,9 +25,10 @@ from torch.distributed import FileStore, Store  # type: ignore[attr-defined]  # 
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring
+from collectives._network.store import CheckedStore
 from collectives._network.transports import gloo, tcp
 from collectives._network.transports.tcp import TcpBackend
-from collectives._protocol.records import parse, write_record
+from collectives._protocol.records import parse
 from collectives.errors import ContextError, ExchangeTimeout, PeerLost
 from tests.support.transports import use_transport
 
@@ -49,7 +50,7 @@ def connect(store: Store) -> Iterator[Connect]:
     backends = []
 
     def create(rank: int, size: int) -> TcpBackend:
-        backend = TcpBackend(store, rank, size, SECONDS)
+        backend = TcpBackend(CheckedStore(store, rank, size), SECONDS)
         backends.append(backend)
         return backend
 
@@ -289,15 +290,17 @@ def test_ranks_listen_only_on_loopback_and_only_until_they_have_connected(
 
 def test_wait_for_a_rank_that_never_connects_ends_and_names_it(store: Store) -> None:
     threads = set(threading.enumerate())
-    write_record(store, "ports/1", tcp._Ports(listening=1, outgoing=[1]))
+    CheckedStore(store, 1, 2).write("ports/1", tcp._Ports(listening=1, outgoing=[1]))
     with pytest.raises(TimeoutError, match="rank 1 did not connect"):
-        TcpBackend(store, 0, 2, timeout=0.2)
+        TcpBackend(CheckedStore(store, 0, 2), timeout=0.2)
     assert set(threading.enumerate()) <= threads
 
 
 def test_longest_timeout_is_accepted(store: Store) -> None:
     with ThreadPoolExecutor() as pool:
-        backends = list(pool.map(lambda rank: TcpBackend(store, rank, 2, 1e8), range(2)))
+        backends = list(
+            pool.map(lambda rank: TcpBackend(CheckedStore(store, rank, 2), 1e8), range(2))
+        )
     work = backends[0].recv([torch.zeros(1)], 1, 0)
     threading.Timer(0.1, backends[1]._close).start()
     with pytest.raises(RuntimeError, match="closed"):

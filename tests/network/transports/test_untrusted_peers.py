@@ -18,8 +18,10 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from collectives._network.transports import intra_node
-from collectives._network.transports.intra_node import IntraNodeTransport, connect, node_identity
+from collectives._network.store import CheckedStore
+from collectives._network.transports import intra_node, intra_node_setup
+from collectives._network.transports.intra_node import IntraNodeTransport
+from collectives._network.transports.intra_node_setup import connect, node_identity
 from collectives._protocol.transport import (
     MAX_EAGER_BYTES,
     MAX_HEADER_BYTES,
@@ -46,13 +48,14 @@ STEPS = ["listen", "connect", "accept", "probe"]
 def reads(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """The IDs of the processes whose memory has been read."""
     pids = []
-    read = intra_node._read_remote
+    read = intra_node.read_remote
 
     def record(pid: int, *args: int) -> None:
         pids.append(pid)
         read(pid, *args)
 
-    monkeypatch.setattr(intra_node, "_read_remote", record)
+    monkeypatch.setattr(intra_node, "read_remote", record)
+    monkeypatch.setattr(intra_node_setup, "read_remote", record)
     return pids
 
 
@@ -95,7 +98,7 @@ def forged_store(rank: int, endpoint: list[object]) -> Any:
 def test_process_that_is_only_named_in_the_store_is_not_read(rank: int, reads: list[int]) -> None:
     with other_process() as victim:
         store = forged_store(1 - rank, [TOKEN, victim])
-        assert connect(store, rank, range(2), 20) is None
+        assert connect(CheckedStore(store, rank, 2), range(2), 20) is None
     assert reads == []
     assert not store.check([f"probe/{rank}"])
 
@@ -105,7 +108,7 @@ def test_store_cannot_test_a_guess_about_memory(reads: list[int]) -> None:
     with other_process() as victim:
         store = forged_store(1, [[TOKEN, victim, ctypes.addressof(SECRET)]])
         with suppress(MalformedRecord):
-            connect(store, 0, range(2), 1)
+            connect(CheckedStore(store, 0, 2), range(2), 1)
     assert reads == []
     assert not store.check(["connect/0"])
 
@@ -123,10 +126,12 @@ def test_socket_of_someone_else_is_told_nothing(owner: str, reads: list[int]) ->
         listener.listen()  # The kernel records the process that makes this call.
 
     with unix_socket() as listener:
-        listener.bind(intra_node._socket_name(token))
+        listener.bind(intra_node_setup._socket_name(token))
         with other_process(listen) as pid:
             claimed = pid if owner == "another user" else os.getpid()
-            assert connect(forged_store(0, [token, claimed]), 1, range(2), 20) is None
+            assert (
+                connect(CheckedStore(forged_store(0, [token, claimed]), 1, 2), range(2), 20) is None
+            )
         with listener.accept()[0] as accepted:
             assert accepted.recv(100) == b""
     assert reads == []
@@ -135,11 +140,11 @@ def test_socket_of_someone_else_is_told_nothing(owner: str, reads: list[int]) ->
 @pytest.mark.parametrize("name", ["/tmp/.X11-unix/X0", "a" * 200, "\0", TOKEN + "\n"])
 def test_name_of_another_program_is_rejected(name: str) -> None:
     with pytest.raises(MalformedRecord, match=r"'listen/0' that rank 1 read .* expected a token"):
-        connect(forged_store(0, [name, os.getpid()]), 1, range(2), 20)
+        connect(CheckedStore(forged_store(0, [name, os.getpid()]), 1, 2), range(2), 20)
 
 
 def greeting(rank: int, token: str = TOKEN) -> bytes:
-    return intra_node._GREETING.pack(rank, ctypes.addressof(SECRET), token.encode())
+    return intra_node_setup._GREETING.pack(rank, ctypes.addressof(SECRET), token.encode())
 
 
 GREETINGS = {
@@ -158,11 +163,11 @@ GREETINGS = {
 def test_only_the_rank_itself_is_accepted(
     case: str, reads: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    listen = intra_node._Connector.listen
+    listen = intra_node_setup._Connector.listen
 
     def listen_and_greet(self: Any, listener: ExitStack) -> Any:
         endpoint = listen(self, listener)
-        name = intra_node._socket_name(endpoint.token)
+        name = intra_node_setup._socket_name(endpoint.token)
         if case == "from another process":
             stack.enter_context(other_process(lambda: client.connect(name)))
         else:
@@ -171,9 +176,9 @@ def test_only_the_rank_itself_is_accepted(
             client.send(GREETINGS[case])
         return endpoint
 
-    monkeypatch.setattr(intra_node._Connector, "listen", listen_and_greet)
+    monkeypatch.setattr(intra_node_setup._Connector, "listen", listen_and_greet)
     with ExitStack() as stack, unix_socket() as client:
-        host = connect(forged_store(1, [TOKEN, os.getpid()]), 0, range(2), 20)
+        host = connect(CheckedStore(forged_store(1, [TOKEN, os.getpid()]), 0, 2), range(2), 20)
     assert (host is not None) == (case == "valid")
     assert reads == ([os.getpid()] if case == "valid" else [])
 
@@ -198,7 +203,11 @@ def test_ranks_cannot_be_swapped() -> None:
     swapped = EditedStore(store, "listen", lambda values: [values[1], values[0], values[2]])
     stores: list[Any] = [store, store, swapped]
     with ThreadPoolExecutor(3) as pool:
-        hosts = list(pool.map(lambda rank: connect(stores[rank], rank, range(3), 20), range(3)))
+        hosts = list(
+            pool.map(
+                lambda rank: connect(CheckedStore(stores[rank], rank, 3), range(3), 20), range(3)
+            )
+        )
     assert hosts == [None] * 3
 
 
@@ -214,7 +223,7 @@ def connected() -> Iterator[tuple[IntraNodeTransport, socket.socket]]:
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with ours, theirs:
         ours.settimeout(0)
-        connection = intra_node._PeerSocket(0, 1, os.getpid(), ours)
+        connection = intra_node.PeerSocket(0, 1, os.getpid(), ours)
         yield IntraNodeTransport({1: connection}, remote_reads=True), theirs
 
 
@@ -249,7 +258,7 @@ def test_longest_envelope_arrives() -> None:
     with connected() as (host, peer), ThreadPoolExecutor(1) as pool:
         peer.settimeout(0)
         sender = IntraNodeTransport(
-            {0: intra_node._PeerSocket(1, 0, os.getpid(), peer)}, remote_reads=True
+            {0: intra_node.PeerSocket(1, 0, os.getpid(), peer)}, remote_reads=True
         )
         sender.send_envelope(0, [envelope])
         host.send_envelope(1, [b"reply"])
@@ -278,7 +287,7 @@ def test_any_frames(frames: list[bytes]) -> None:
             peer.send(frame)
         try:
             work.wait(deadline=0)
-        except (MalformedRecord, ConnectionLostError, TransportTimeoutError):
+        except MalformedRecord, ConnectionLostError, TransportTimeoutError:
             pass
         except ExchangeError as error:
             assert "can't read the 32-byte tensor" in str(error)  # noqa: PT017

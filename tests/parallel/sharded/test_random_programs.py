@@ -63,7 +63,7 @@ class Writer:
             exec(line, self.scope)
             for name in self.names:  # In-place writes invalidate some views, e.g. from split.
                 self.scope[name].sin()
-        except (RuntimeError, IndexError, ValueError):
+        except RuntimeError, IndexError, ValueError:
             self.scope = namespace(keep_full)
             exec("\n".join(self.lines), self.scope)
             return False

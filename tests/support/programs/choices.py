@@ -4,11 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from itertools import pairwise
-from typing import TypeVar
 
 from hypothesis import strategies as st
-
-T = TypeVar("T")
 
 
 @st.composite
@@ -23,7 +20,7 @@ class Choices:
     def __init__(self, draw: st.DrawFn) -> None:
         self._draw = draw
 
-    def one_of(self, options: Sequence[T]) -> T:
+    def one_of[T](self, options: Sequence[T]) -> T:
         return options[self._draw(st.integers(0, len(options) - 1))]
 
     def chance(self, probability: float) -> bool:
@@ -41,10 +38,10 @@ class Choices:
             if not self._draw(_unit(probability, write)):
                 break
 
-    def some_of(self, options: Sequence[T], probability: float) -> tuple[T, ...]:
+    def some_of[T](self, options: Sequence[T], probability: float) -> tuple[T, ...]:
         return tuple(option for option in options if self.chance(probability))
 
-    def shuffled(self, options: Sequence[T]) -> list[T]:
+    def shuffled[T](self, options: Sequence[T]) -> list[T]:
         return list(self._draw(st.permutations(options)))
 
     def partition(self, total: int, count: int) -> tuple[int, ...]:

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from itertools import count
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import torch
 from hypothesis import strategies as st
@@ -38,8 +38,6 @@ from .program import (
     Wait,
     flattened,
 )
-
-T = TypeVar("T")
 
 _FILLS = (0, 7, -2)  # Integers, because a pytree may also contain integer tensors.
 
@@ -153,13 +151,13 @@ class _Features:
             return dict.fromkeys(leaves, self.late_ranks)
         return {leaf: self.some_ranks() for leaf in self.choose.some_of(leaves, 0.3)}
 
-    def by_rank(self, generate: Callable[[], T]) -> tuple[T, ...]:
+    def by_rank[T](self, generate: Callable[[], T]) -> tuple[T, ...]:
         if self.ranks_differ and self.choose.chance(0.6):
             return tuple(generate() for _ in self.ranks)
         return (generate(),) * len(self.ranks)
 
 
-def _others(options: Sequence[T], current: T) -> list[T]:
+def _others[T](options: Sequence[T], current: T) -> list[T]:
     return [option for option in options if option != current]
 
 

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from typing import NamedTuple, TypeVar
-
-T = TypeVar("T")
+from typing import NamedTuple
 
 
 class Grid(NamedTuple):
@@ -38,7 +36,7 @@ class Grid(NamedTuple):
     def position(self, rank: int) -> int:
         return rank // self._stride % self.length
 
-    def line(self, by_rank: Sequence[T], rank: int) -> list[T]:
+    def line[T](self, by_rank: Sequence[T], rank: int) -> list[T]:
         """Return the items for the ranks in the same line as ``rank`` along this axis."""
         first = rank - self.position(rank) * self._stride
         return [by_rank[first + position * self._stride] for position in range(self.length)]

@@ -116,7 +116,7 @@ def check_on_real_rank(programs: Sequence[Program]) -> None:
             assert not caught, caught[0].message
             difference = next(_differences(program, found, run_single_process(program)), None)
             assert difference is None, difference
-        except Exception as error:  # noqa: PERF203 - The error names the program.
+        except Exception as error:
             raise AssertionError(f"this program failed:\n{program}\n\n{program!r}") from error
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TypeVar, cast
+from typing import cast
 
 import torch
 from torch import Tensor
@@ -13,7 +13,6 @@ from ..layout import Layout, Split
 from ..local import localize, order_of
 from ..tensor import is_split, layout_of
 
-T = TypeVar("T")
 # The ``dim`` argument of a reduction.
 Dims = int | Sequence[int] | None
 # The text that completes "The rule needs ..." in a GatherWarning when all of a rule's sharded
@@ -85,7 +84,7 @@ def broadcast_shape(tensors: Sequence[Tensor]) -> torch.Size:
     return shape
 
 
-def localize_if_tensor(argument: T, layout: Layout) -> T:
+def localize_if_tensor[T](argument: T, layout: Layout) -> T:
     """Return this rank's rows if the argument is a tensor. Otherwise, return it unchanged."""
     if isinstance(argument, Tensor):
         return cast("T", localize(argument, layout))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import operator
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
-from typing import TYPE_CHECKING, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, NamedTuple
 
 from ..dispatch import Function, require
 from ..halos import HaloGeometry, apply_with_halos, plan_halo
@@ -20,7 +20,6 @@ if TYPE_CHECKING:
 
     from ..._core import Group
 
-T = TypeVar("T")
 
 # With these stencils, each output row only depends on the input row with the same index.
 _IDENTITIES = (
@@ -185,7 +184,7 @@ def first_channels_last(*tensors: Tensor | None) -> Tensor | None:
     return None
 
 
-def option_at(option: T | Sequence[T], dim: int) -> T:
+def option_at[T](option: T | Sequence[T], dim: int) -> T:
     """Return the value of an option such as ``stride`` for a negative spatial dimension."""
     if not isinstance(option, Sequence):
         return option

@@ -1,43 +1,46 @@
 """Wraps the private PyTorch APIs that the core library uses, and explains why we need each one.
 
-Every public name ``x`` in this module has a ``test_x`` in ``tests/utils/test_torch_internals.py``
+This module has the thin wrappers. The others build on them:
+
+``checkpoints``     detects activation checkpoints
+``fsdp2``           finds FSDP2's modules and parameters
+``private_groups``  creates process groups that the user never sees
+
+Every public name ``x`` in this package has a ``test_x`` in ``tests/utils/test_torch_internals.py``
 that will fail if PyTorch changes the behavior ``x`` relies on.
 """
 
 from __future__ import annotations
 
 import dis
-import inspect
 import multiprocessing
 import sys
 import traceback
 from collections import OrderedDict
-from contextlib import contextmanager, suppress
-from dataclasses import dataclass
-from functools import lru_cache, partial, wraps
+from contextlib import suppress
+from functools import lru_cache, wraps
 from pathlib import Path
 from threading import Thread
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Literal, cast
 
 import torch
 import torch.distributed as dist
-import torch.utils.checkpoint
 from torch._subclasses import fake_tensor
 from torch.autograd import forward_ad
 from torch.nn.attention import SDPBackend
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils import _python_dispatch, _pytree
 
-from ..errors import ExchangeError
-from .autograd_graph import protect
-from .call_site import thread_frame
-from .duck_typing import is_instance
-from .torch_version import explain_missing_names, missing_name_error, require
-from .tracebacks import hide_internal_frames
+from ...errors import ExchangeError
+from ..autograd_graph import protect as protect
+from ..call_site import thread_frame
+from ..duck_typing import is_instance
+from ..torch_version import explain_missing_names, missing_name_error, require
+from ..tracebacks import hide_internal_frames
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+    from collections.abc import Callable, Collection, Mapping, Sequence
     from contextlib import AbstractContextManager
     from datetime import timedelta
     from types import CodeType
@@ -46,7 +49,6 @@ if TYPE_CHECKING:
     from torch._C._distributed_c10d import Store
     from torch.autograd.graph import Node
 
-F = TypeVar("F", bound="Callable[..., object]")
 
 # The names that the functions below use without `explain_missing_names`, followed by the ones that
 # they only compare or read with a default. See `torch_version.py`.
@@ -168,78 +170,6 @@ def will_run_backward(node: Node | None) -> bool:
     return node is not None and torch._C._will_engine_execute_node(node)
 
 
-def inside_checkpoint() -> bool:
-    """Return whether the caller is running inside a non-reentrant activation checkpoint."""
-    return current_checkpoint() is not None
-
-
-def current_checkpoint() -> object:
-    """Return an object identifying the innermost non-reentrant checkpoint, if there is one.
-
-    The public API can install saved-tensor hooks, but it can't query them.
-    """
-    hooks: Any = torch._C._autograd._top_saved_tensors_default_hooks(True)  # noqa: FBT003
-    if hooks is not None and getattr(hooks[0], "__module__", "") == "torch.utils.checkpoint":
-        return hooks[0]
-    return None
-
-
-def current_reentrant_checkpoint() -> object:
-    """Return the autograd node, if any, of the reentrant checkpoint that's running its forward.
-
-    The only way to detect a reentrant checkpoint is to inspect the Python stack. Many projects have
-    their own implementation, so we treat any autograd Function as a checkpoint while its
-    ``forward`` is calling one of its arguments. Built-in callables have no stack frame, so we also
-    accept any ``forward`` with an argument named ``run_function``, which is the name PyTorch uses.
-    """
-    # An autograd Function disables forward-mode AD, so if forward-mode AD is enabled, we aren't in
-    # a Function. Inference mode also disables it, so we check for that case separately.
-    if torch._C._is_fwd_grad_enabled() or torch.is_inference_mode_enabled():
-        return None
-    inner_code: set[CodeType] = set()
-    frame: Any = sys._getframe()
-    while frame := frame.f_back:
-        code = frame.f_code
-        # Skip modules, because reading their forward's locals would keep the activations alive.
-        is_function = code.co_name == "forward" and code.co_varnames[:1] != ("self",)
-        # Skip our own Functions. They aren't checkpoints, and searching ring attention's arguments
-        # is slow.
-        if is_function and not frame.f_globals.get("__name__", "").startswith("collectives."):
-            names, varargs, _, values = inspect.getargvalues(frame)
-            arguments = pytree.tree_leaves([values.get(name) for name in (*names, varargs or "")])
-            calls_argument = any(_code_of(x) in inner_code for x in filter(callable, arguments))
-            is_checkpoint = calls_argument or "run_function" in names
-            if is_checkpoint and getattr(arguments[0], "next_functions", None):
-                protect(arguments[:1])
-                return arguments[0]
-        inner_code.add(code)
-    return None
-
-
-def _code_of(function: Any) -> CodeType | None:
-    """Return the code object that runs when a function, method, partial or module is called."""
-    function = getattr(function, "forward", function)
-    while isinstance(function, partial):
-        function = function.func
-    if not inspect.isroutine(function):
-        function = function.__call__
-    return getattr(function, "__code__", None)
-
-
-def inside_reentrant_checkpoint() -> bool:
-    """Return whether a reentrant checkpoint is recomputing. There's no public API for this."""
-    return is_reentrant_checkpoint_node(running_node())
-
-
-def is_reentrant_checkpoint_node(node: object) -> bool:
-    """Return whether a node is the backward of a reentrant checkpoint.
-
-    The node's class is private, so we compare names. This also matches other projects' copies of
-    PyTorch's checkpoint Function.
-    """
-    return type(node).__name__ == "CheckpointFunctionBackward"
-
-
 def batch_norm_batch_size(node: Any) -> int:
     """Return the batch size if the node is a training-mode batch norm's backward, and 0 otherwise.
 
@@ -257,8 +187,7 @@ def saved_tensors_freed(node: Node | None) -> bool:
     """Return whether an autograd node's saved tensors were freed by a backward pass.
 
     The public ``saved_tensors`` attribute only exists on custom Functions, and reading it makes an
-    activation checkpoint recompute. In versions where ``SavedTensor`` has no ``data`` attribute,
-    such as torch 2.9, we can't detect that a built-in node was freed.
+    activation checkpoint recompute.
     """
     try:
         for name in _saved_tensor_attributes(type(node)):  # type: ignore[arg-type]
@@ -408,7 +337,7 @@ except (ImportError, AttributeError) as error:
     _missing_for_compile = str(missing_name_error(error))
 
 
-def inline_or_skip(function: F) -> F:
+def inline_or_skip[F: Callable[..., object]](function: F) -> F:
     """Let Dynamo inline a function into its caller, but never compile it as a separate frame.
 
     Otherwise, a wrapper shared by many modules would hit its recompile limit, and from then on
@@ -426,7 +355,7 @@ def inline_or_skip(function: F) -> F:
 DYNAMO_MODULE = "torch._dynamo"
 
 
-def hide_from_dynamo(function: F, reason: str | None) -> F:
+def hide_from_dynamo[F: Callable[..., object]](function: F, reason: str | None) -> F:
     """Like ``torch.compiler.disable``, but without importing Dynamo.
 
     The function runs eagerly even if the wrapper is passed directly to ``torch.compile``. This
@@ -454,13 +383,13 @@ def hide_from_dynamo(function: F, reason: str | None) -> F:
     return cast("F", wrapper)
 
 
-def assume_constant_result(function: F) -> F:
+def assume_constant_result[F: Callable[..., object]](function: F) -> F:
     """Like ``torch.compiler.assume_constant_result``, but without importing Dynamo."""
     vars(function)["_dynamo_marked_constant"] = True
     return function
 
 
-def _eager_only(function: F) -> F:
+def _eager_only[F: Callable[..., object]](function: F) -> F:
     """Wrap a function so that it raises an error if Dynamo traces it."""
 
     @wraps(function)
@@ -691,7 +620,7 @@ def group_backend(group: Any, device: torch.device) -> Any:
 
 
 @explain_missing_names()
-def _options_of(group: dist.ProcessGroup, device: torch.device) -> Any:
+def backend_options_of(group: dist.ProcessGroup, device: torch.device) -> Any:
     """Return the backend options for a device, falling back to the group's first backend."""
     devices = group._device_types
     if not devices:  # A ProcessGroup subclass may implement its operations without a backend.
@@ -711,7 +640,7 @@ def timeout_reader(group: dist.ProcessGroup, device: torch.device) -> Callable[[
     timeout.
     """
     require(torch, "_C._distributed_c10d.Backend.Options._timeout")
-    options = _options_of(group, device)
+    options = backend_options_of(group, device)
     if not hasattr(options, "_timeout"):
         return dist.default_pg_timeout.total_seconds
     return lambda: options._timeout.total_seconds()  # noqa: PLW0108 - The timeout can change.
@@ -752,169 +681,6 @@ def abort_all_groups() -> None:
     After the public ``ProcessGroup.abort``, ``torch.distributed`` would still be initialized.
     """
     dist.distributed_c10d._abort_process_group()
-
-
-def user_and_private_groups() -> Collection[dist.ProcessGroup]:
-    """Like :func:`process_groups`, but include groups created by :func:`new_private_group`."""
-    return dist.distributed_c10d._world.pg_group_ranks
-
-
-@explain_missing_names()
-def new_private_group(
-    parent: dist.ProcessGroup,
-    backend: str,
-    store: Any,
-    name: str,
-    timeout: timedelta,
-    ranks: Sequence[int] = (),
-    device: torch.device | None = None,
-) -> dist.ProcessGroup:
-    """Create a second group from the ranks in ``parent``, without involving any other rank.
-
-    ``new_group`` can't do this. Even with ``use_local_synchronization``, it changes the counters
-    that PyTorch uses to name new groups, so later groups would get different names on different
-    ranks.
-
-    The new group is shut down when ``parent`` is destroyed, or when another private group is
-    created for all of ``parent``'s ranks. NCCL requires every rank to take part in a shutdown, and
-    every rank reaches both of these points. If ``parent`` is removed by ``_abort_process_group``,
-    the new group is aborted instead.
-
-    Args:
-        parent: The user's group.
-        backend: The name of a backend, such as ``"nccl"``.
-        store: A store that only the new group's ranks use.
-        name: A unique name for the group. It must be the same on all of the group's ranks.
-        timeout: The new group's timeout.
-        ranks: A subset of ``parent``'s ranks to include. Only allowed if ``parent`` already has a
-            private group with all of its ranks.
-        device: This rank's accelerator. Without it, torch 2.16 guesses the device from the rank.
-    """
-    c10d: Any = dist.distributed_c10d
-    require(c10d, "_abort_process_group")  # _GroupOwner recognizes this function by its name.
-    tables = c10d._world
-    if not ranks:
-        ranks = range(parent.size())
-        # This frees any previous _GroupOwner, which shuts down the private groups that it owns.
-        tables.pg_group_ranks[parent] = _GroupOwner(tables.pg_group_ranks[parent])
-    # After shrink_group, get_process_group_ranks would return the default group's old ranks.
-    members = [dist.get_global_rank(parent, rank) for rank in ranks]
-
-    with _default_group_unbound():
-        group: dist.ProcessGroup = c10d._new_process_group_helper(
-            len(ranks),
-            ranks.index(parent.rank()),
-            members,
-            backend,
-            store,
-            name,
-            backend_options=device and _inherit_options(parent, device, name, timeout),
-            timeout=timeout,
-            device_id=device,
-            group_desc="torch-collectives",
-        )[0]
-
-    _unregister_group(group)
-    # P2POp uses this table to look up its peer.
-    tables.pg_group_ranks[group] = {member: position for position, member in enumerate(members)}
-    tables.pg_group_ranks[parent].groups.append(group)
-    return group
-
-
-def _inherit_options(
-    parent: dist.ProcessGroup, device: torch.device, name: str, timeout: timedelta
-) -> object:
-    """Return backend options with ``parent``'s stream priority and NCCL config, if it has them."""
-    inherited = _options_of(parent, device)
-    if not hasattr(inherited, "config"):
-        return None
-    # Create new options instead of copying the parent's, which also contain fields that identify
-    # the parent and the group it was split from.
-    options = type(inherited)()
-    options.is_high_priority_stream = inherited.is_high_priority_stream
-    options.config = inherited.config
-    if getattr(options.config, "comm_name", None):
-        options.config.comm_name = name
-    options._timeout = timeout  # PyTorch warns if this differs from the new group's timeout.
-    return options
-
-
-@contextmanager
-def errors_of_private_group() -> Iterator[None]:
-    """Raise the backend's original error when an operation on a private group fails.
-
-    PyTorch tries to log the failure, but its logger can't find the group and raises a
-    ``ValueError`` that hides the real error.
-    """
-    try:
-        yield
-    except ValueError as error:
-        if isinstance(error.__context__, RuntimeError):
-            raise error.__context__ from None
-        raise
-
-
-@contextmanager
-def _default_group_unbound() -> Iterator[None]:
-    """Temporarily clear the device that the default group is bound to.
-
-    Otherwise, PyTorch would create the new group by splitting the default group, which involves
-    every rank.
-    """
-    group: Any = dist.group.WORLD
-    device = group.bound_device_id
-    group.bound_device_id = None
-    try:
-        yield
-    finally:
-        if device is not None:  # Another thread may have unbound the device and since restored it.
-            group.bound_device_id = device
-
-
-def _unregister_group(group: dist.ProcessGroup) -> None:
-    """Remove a newly created group from PyTorch's global tables.
-
-    In torch 2.13 and earlier, the names of later groups depend on the size of these tables.
-    """
-    c10d: Any = dist.distributed_c10d
-    tables = c10d._world
-    del tables.pg_map[group]
-    del tables.pg_backend_config[group]
-    del tables.tags_to_pg[tables.pg_to_tag.pop(group)]
-    tables.tags_to_pg[""].remove(group)
-    c10d._unregister_process_group(tables.pg_names.pop(group))
-
-
-class _GroupOwner(dict[int, int]):
-    """Owns a parent group's private groups, and replaces its entry in PyTorch's rank table.
-
-    The contents are the same as the original entry's. ``destroy_process_group`` and
-    ``_abort_process_group`` don't have hooks, but they both delete this entry, so we can clean up
-    in ``__del__``.
-    """
-
-    def __init__(self, positions: Mapping[int, int]) -> None:
-        super().__init__(positions)
-        self.groups: list[dist.ProcessGroup] = []
-
-    def __del__(self, is_exiting: Callable[[], bool] = sys.is_finalizing) -> None:
-        # Skip the shutdown at exit, like PyTorch does, because it could hang waiting for a dead
-        # rank. is_exiting is a default argument because this module's globals may be gone by then.
-        if is_exiting():
-            return
-        c10d: Any = dist.distributed_c10d
-        # The only way to tell if the parent was aborted is to check which function deleted this
-        # entry.
-        is_aborted = sys._getframe(1).f_code.co_name == "_abort_process_group"
-        # The ranks created these groups together, so closing them in creation order can't deadlock.
-        for group in self.groups:
-            c10d._world.pg_group_ranks.pop(group, None)
-            if is_aborted:
-                group.abort()
-            else:
-                group.shutdown()
-            if hasattr(c10d, "_remove_flight_recorder_hook"):  # E.g. in torch 2.16.
-                c10d._remove_flight_recorder_hook(group)
 
 
 def new_gloo_backend(
@@ -1018,143 +784,6 @@ def with_metadata(state_dict: Mapping[str, Any], metadata: Mapping[str, Any]) ->
 # GradScaler has no hook for its overflow check, but both unscale_() and fused optimizer steps call
 # this method.
 SCALER_UNSCALE_METHOD = "_unscale_grads_"
-
-
-def is_sharded_parameter(parameter: torch.nn.Parameter) -> bool:
-    """Return whether FSDP or DeepSpeed ZeRO manages a parameter. Call this during backward.
-
-    FSDP1 and ZeRO only use private markers, and FSDP2 doesn't mark its parameters at all.
-    """
-    return (
-        hasattr(parameter, "_is_flat_param")  # FSDP1
-        or hasattr(parameter, "_hp_mapping")  # ZeRO stages 1 and 2; stage 3 materializes zeros
-        or id(parameter) in _fsdp2_parameter_ids(backward_pass_id())
-    )
-
-
-@lru_cache(maxsize=1)
-def _fsdp2_parameter_ids(_backward_pass: int) -> set[int]:
-    """Return the IDs of FSDP2's parameters, cached per backward pass.
-
-    The cached IDs stay valid because the graph keeps its leaves alive.
-    """
-    return {identity for unit in fsdp2_units() for identity in unit.parameter_ids()}
-
-
-@dataclass(frozen=True)
-class FSDP2Unit:
-    """A group of parameters that FSDP2 gathers and reduces together. It has no public API."""
-
-    _group: Any  # An FSDPParamGroup.
-
-    @property
-    def module(self) -> torch.nn.Module:
-        """The module passed to ``fully_shard``, or the first one if a list was passed."""
-        module: torch.nn.Module = self._group.modules[0]
-        return module
-
-    @property
-    def name(self) -> str:
-        """The module's path from its FSDP2 root, plus its class, e.g. ``'head' (FSDPLinear)``."""
-        kind = type(self.module).__name__
-        path = self._group._module_fqn
-        return f"{path!r} ({kind})" if path else kind
-
-    @property
-    def is_frozen(self) -> bool:
-        """Whether all of the parameters are frozen."""
-        return not any(x.sharded_param.requires_grad for x in self._group.fsdp_params)
-
-    @property
-    def was_resharded_after_forward(self) -> bool:
-        """Whether a forward pass freed the gathered parameters since the last backward pass."""
-        return bool(self._group._post_forward_indices and self._group._reshard_after_forward)
-
-    @property
-    def reshards_after_backward(self) -> bool:
-        """The value that was passed to ``set_reshard_after_backward``."""
-        return bool(self._group.reshard_after_backward)
-
-    def parameter_ids(self) -> Iterator[int]:
-        """Yield the IDs of the sharded and gathered parameters. Resharding doesn't change them."""
-        for parameter in self._group.fsdp_params:
-            yield id(parameter.sharded_param)
-            if hasattr(parameter, "unsharded_param"):  # The first forward pass creates it.
-                yield id(parameter.unsharded_param)
-
-    def reduction_groups(self) -> list[dist.ProcessGroup]:
-        """Return the multi-rank groups that backward is currently set to reduce gradients over."""
-        if not self._group.reduce_grads:
-            return []
-        mesh_info = self._group.mesh_info
-        groups = [getattr(mesh_info, "shard_process_group", None)]
-        if self._group.all_reduce_grads:
-            groups.append(getattr(mesh_info, "replicate_process_group", None))
-        return [group for group in groups if group is not None and group.size() > 1]
-
-
-def _module_states() -> Mapping[torch.nn.Module, Callable[[], object]]:
-    """Return the private registry that maps each FSDP2 module to its state.
-
-    If this PyTorch version doesn't have the registry, we raise an ``ImportError`` if the job uses
-    FSDP2, and return an empty mapping otherwise.
-    """
-    try:
-        from torch.distributed._composable_state import _module_state_mapping
-    except ImportError as error:
-        # fully_shard creates subclasses of FSDPModule, so if any exist, the job is using FSDP2.
-        fsdp = sys.modules.get("torch.distributed.fsdp")
-        if fsdp and fsdp.FSDPModule.__subclasses__():
-            raise missing_name_error(error) from error
-        return {}
-    return _module_state_mapping
-
-
-def uses_fsdp2() -> bool:
-    """Return whether ``fully_shard`` has been applied to a module that is still alive."""
-    states = _module_states()
-    return bool(states) and any(is_instance(module, "FSDPModule") for module in states)
-
-
-def fsdp2_units() -> list[FSDP2Unit]:
-    """Return the units of all live FSDP2 modules, in the order ``fully_shard`` was called."""
-    groups = []
-    for module, reference in list(_module_states().items()):
-        state: Any = reference()
-        if hasattr(state, "_fsdp_param_groups"):
-            groups += state._fsdp_param_groups
-        elif state is not None and is_instance(module, "FSDPModule"):  # E.g. in torch 2.9.
-            require(state, "_fsdp_param_group")
-            groups += filter(None, [state._fsdp_param_group])
-    if groups:
-        _check_fsdp2_group(groups[0])
-    # Modules that were sharded as a list share their state.
-    return [FSDP2Unit(group) for group in dict.fromkeys(groups)]
-
-
-def _check_fsdp2_group(group: object) -> None:
-    """Check the names that we use to read an ``FSDPParamGroup`` and to find its autograd node."""
-    require(
-        group,
-        """
-        _module_fqn _post_forward_indices _reshard_after_forward all_reduce_grads fsdp_params
-        mesh_info modules reduce_grads reshard_after_backward
-        """,
-    )
-    require(
-        inspect.getmodule(type(group)),
-        "RegisterPostBackwardFunction FSDPParam.unsharded_param",
-    )
-
-
-def fsdp2_unit_of(node: Node) -> FSDP2Unit | None:
-    """Return the unit whose gradients ``node`` reduces, or ``None`` for any other kind of node.
-
-    FSDP2 attaches one of these nodes to a module's inputs, so it runs after the module's backward.
-    """
-    if type(node).__name__ != "RegisterPostBackwardFunctionBackward":
-        return None
-    return FSDP2Unit(node.param_group)  # type: ignore[attr-defined]
 
 
 @explain_missing_names()

@@ -1,0 +1,78 @@
+"""Selects the attention kernel for a set of inputs."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING
+
+from torch import Tensor
+from torch.backends import cuda
+from torch.nn.attention import SDPBackend
+
+from .._utils.capture import is_capturing
+from .._utils.torch_internals import sdpa_backend
+
+if TYPE_CHECKING:
+    pass
+from ._attention_checks import compare_dense, compare_packed, passes_check
+from ._attention_kernels import CPU_FLASH, CUDNN, EFFICIENT, FLASH, UNFUSED, Kernel
+
+# The flash operator requires head_dim to be a multiple of this. Unlike SDPA, it doesn't pad.
+_FLASH_ALIGNMENT = 8
+
+
+def select_kernel(query: Tensor, key: Tensor, value: Tensor, *, allows_cudnn: bool) -> Kernel:
+    """Return the kernel that SDPA would choose, or the next best if it fails its self-check."""
+    has_one_head_dim = query.size(3) == value.size(3)
+    if query.is_cpu and has_one_head_dim:
+        return CPU_FLASH
+    is_empty = not query.numel() or not key.numel()
+    if not query.is_cuda or is_empty:
+        return UNFUSED
+    for kernel in _cuda_candidates(query, key, value, allows_cudnn=allows_cudnn):
+        compare = partial(compare_dense, kernel)
+        if passes_check(kernel.name, compare, query, key, value):
+            return kernel
+    return UNFUSED
+
+
+def can_pack(kernel: Kernel, query: Tensor, key: Tensor, value: Tensor) -> bool:
+    """Return whether ``packed_kernel`` can be used alongside ``kernel``."""
+    if kernel is not FLASH:
+        return False
+    if is_capturing():  # Replaying the CUDA graph would read indices that were already freed.
+        return False
+    return passes_check("variable-length flash attention", compare_packed, query, key, value)
+
+
+def _cuda_candidates(
+    query: Tensor, key: Tensor, value: Tensor, *, allows_cudnn: bool
+) -> list[Kernel]:
+    """Return the enabled fused kernels that support these inputs, starting with SDPA's choice."""
+    grouped = _sdpa_params(query, key, value, enable_gqa=True)
+    # We repeat the key heads for the memory-efficient kernel, so check whether it supports these
+    # inputs with the same number of query and key heads.
+    one_query_per_key = query.narrow(dim=1, start=0, length=key.size(1))
+    repeated = _sdpa_params(one_query_per_key, key, value, enable_gqa=False)
+    candidates = {}
+    is_aligned = query.size(3) % _FLASH_ALIGNMENT == 0
+    if is_aligned and cuda.can_use_flash_attention(grouped):
+        candidates[SDPBackend.FLASH_ATTENTION] = FLASH
+    if cuda.can_use_efficient_attention(repeated):
+        candidates[SDPBackend.EFFICIENT_ATTENTION] = EFFICIENT
+    if allows_cudnn and cuda.can_use_cudnn_attention(grouped):
+        candidates[SDPBackend.CUDNN_ATTENTION] = CUDNN
+    # With no usable backend, asking SDPA for its choice would raise an error.
+    if len(candidates) < 2:
+        return list(candidates.values())
+
+    preferred = sdpa_backend(query, key, value)
+    backends = sorted(candidates, key=lambda backend: backend != preferred)
+    return [candidates[backend] for backend in backends]
+
+
+def _sdpa_params(query: Tensor, key: Tensor, value: Tensor, *, enable_gqa: bool) -> cuda.SDPAParams:
+    mask = None
+    dropout_p = 0.0
+    is_causal = False
+    return cuda.SDPAParams(query, key, value, mask, dropout_p, is_causal, enable_gqa)
