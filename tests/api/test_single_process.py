@@ -386,7 +386,7 @@ def test_nested_module_is_one_rank_only_during_a_test_on_a_single_device() -> No
 @pytest.mark.ranks(2, timeout=60)
 def test_one_rank_can_predict_with_a_module_around_the_trained_one(rank: int) -> None:
     line = "def configure_callbacks(self): return self.model.configure_callbacks()"
-    assert line in (ROOT / "docs/reference/operations.md").read_text("utf-8")
+    assert line in (ROOT / "docs/operations.md").read_text("utf-8")
 
     class Predictor(pl.LightningModule):
         def __init__(self, model: Model) -> None:
