@@ -4,7 +4,7 @@ labels: [bug]
 body:
   - type: markdown
     attributes:
-      value: Before filing, check docs/errors.md for common errors, and docs/troubleshooting.md for hangs and wrong results.
+      value: Before filing, check docs/errors.md for common errors, docs/hangs.md for hangs, and docs/wrong_results.md for wrong results.
   - type: textarea
     id: problem
     attributes:

@@ -102,7 +102,7 @@ def even_steps(
             predictions in ``on_predict_batch_end`` instead. The names match the modes of
             Lightning's ``CombinedLoader``. The default is ``"min_size"``, except that a loop that
             starts under ``torch.no_grad()`` (e.g. validation) raises an error instead of dropping
-            batches.
+            batches. A loop that only enters ``no_grad`` in its body isn't recognized as evaluation.
 
     Returns:
         An iterable over the batches, which also exposes ``loader``'s attributes.

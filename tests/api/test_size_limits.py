@@ -89,7 +89,7 @@ def assert_rejected(call: Call, argument: Any, match: str) -> None:
 
 def test_the_table_has_the_limits_of_the_code() -> None:
     page = (ROOT / "docs/limits.md").read_text("utf-8")
-    table = page.partition("### Size limits")[2].partition("\n#")[0]
+    table = page.partition("## Size limits")[2].partition("\n#")[0]
     assert re.findall(r"^\| [^|]+ \| (\d[^|]*) \|", table, re.MULTILINE) == [
         f"{MAX_DIMS}",
         f"{MAX_DEPTH}",

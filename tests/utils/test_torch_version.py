@@ -46,7 +46,7 @@ def is_reported(name: str) -> Any:
 
 
 def test_the_message_has_the_tested_versions() -> None:
-    page = (ROOT / "docs/limits.md").read_text("utf-8")
+    page = (ROOT / "docs/platforms.md").read_text("utf-8")
     (row,) = re.findall(r"^\| torch \|.*", page, re.MULTILINE)
     minors = sorted(map(int, re.findall(r"\b2\.(\d+)", row)))
     assert f"2.{minors[0]} to 2.{minors[-1]}," in str(missing_name_error(AttributeError()))

@@ -1,4 +1,4 @@
-"""The TensorBoard script in ``docs/performance.md`` logs the traffic."""
+"""The TensorBoard script in ``docs/profiling.md`` logs the traffic."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def test_tensorboard_gets_the_traffic(tmp_path: Path, monkeypatch: pytest.Monkey
 
     monkeypatch.chdir(tmp_path)
     Path("train_lightning.py").write_text(script("README.md", "train_lightning.py"))
-    Path("train.py").write_text(script("docs/performance.md", "train_tensorboard.py"))
+    Path("train.py").write_text(script("docs/profiling.md", "train_tensorboard.py"))
     run_command("python train.py")
     events = EventAccumulator("logs/lightning_logs/version_0").Reload()
 
