@@ -99,4 +99,8 @@ class GatherWarning(UserWarning):
 
 
 class KernelWarning(UserWarning):
-    """A fused kernel failed its self-check on this machine, so a slower one is used instead."""
+    """A fused kernel failed its self-check on this machine, so a slower one is used instead.
+
+    The first time ring attention or sharded batch norm uses a kernel, it compares that kernel with
+    a plain implementation on a small input.
+    """

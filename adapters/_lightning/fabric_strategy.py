@@ -208,8 +208,11 @@ class RankLocalStrategy(_FabricBase):
     It takes the same arguments as ``DDPStrategy``, and is required by
     :func:`~collectives.rank_local` and :func:`~collectives.independent_replicas`. Once you've
     passed a model to either function, ``fabric.clip_gradients``, ``fabric.save`` and
-    ``fabric.load`` operate on all shards, so every rank must call them. The strategy also overrides
-    one ``GradScaler`` method. With any model, checkpoints keep each rank's other state.
+    ``fabric.load`` operate on all shards, so every rank must call them. With any model,
+    checkpoints keep each rank's other state.
+
+    The strategy overrides ``no_backward_sync``, one ``GradScaler`` method and, while loading, the
+    I/O plugin's ``load_checkpoint``. It writes checkpoint files in place of ``TorchCheckpointIO``.
 
     Example::
 

@@ -33,7 +33,8 @@ class Preemption(Callback):
     """Defers SIGTERM and SLURM's requeue signal until all ranks finish the current batch.
 
     During a multi-rank ``fit``, this callback **replaces the handlers for both signals** and wraps
-    four Lightning methods. After a SIGTERM, it also disables the SIGCHLD handler.
+    four Lightning methods, including ``register_signal_handlers`` and both training loops'
+    ``on_advance_end``. After a SIGTERM, it also disables the SIGCHLD handler.
 
     Lightning's own handlers communicate wherever the rank happens to be when the signal arrives, so
     they can hang or save a checkpoint in the middle of a step. With this callback, the ranks check
@@ -50,9 +51,10 @@ class Preemption(Callback):
     beginning when you resume, and accumulated gradients are lost. On a single rank, this callback
     has no effect.
 
-    If an exchange detects that a rank was lost, the DDP strategy's collectives return immediately,
-    so that rank 0 can still save a checkpoint while handling the exception. If one of your own
-    callbacks saves on exceptions, list ``Preemption`` before it.
+    If an exchange detects that a rank was lost, the DDP strategy's ``barrier``, ``broadcast`` and
+    ``reduce_boolean_decision`` return immediately from then on, so that rank 0 can still save a
+    checkpoint while handling the exception. If one of your callbacks saves on exceptions, list
+    ``Preemption`` before it.
 
     Every rank must use this callback. It also enables :class:`LightningAdapter`'s safeguards.
     Python only handles signals in the main thread, so you'll get a warning if ``fit`` runs in

@@ -59,6 +59,12 @@ class HFTrainerAdapter(Adapter):
     adapter doesn't keep a reference to the Trainer. It also doesn't call
     :meth:`~collectives.Exchange.join`, since converted models don't need it.
 
+    With ``replicate``, the ``Accelerator`` is switched to a subclass that counts replicas. The
+    adapter replaces the Trainer's ``gather_function``, ``get_total_train_batch_size``,
+    ``floating_point_ops``, ``get_resumed_dataloader`` and ``save_model``, and changes how its
+    loaders seed their workers and split the data. While a prepared scheduler is stepping or a
+    stateful loader is recording its position, Accelerate's global state also counts replicas.
+
     Args:
         trainer: A ``transformers.Trainer``, a subclass such as TRL's ``SFTTrainer``, or an
             ``accelerate.Accelerator``.

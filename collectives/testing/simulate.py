@@ -121,6 +121,7 @@ def simulate(
 ) -> list[T]:
     """Run ``fn(adapter, *args)`` on ``world_size`` ranks inside this process.
 
+    Each rank runs in its own thread, and ``torch.get_num_threads()`` is lowered until they finish.
     See :class:`Simulation` for the arguments, return value and errors.
 
     Example:
