@@ -268,7 +268,7 @@ def port_commands(runtime: str, port: int, busy_port: int) -> list[Command]:
     """
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     variables = {"PATH": path, "MASTER_PORT": busy_port}
-    lines = [line for _, code in blocks("docs/troubleshooting.md") for line in code.splitlines()]
+    lines = [line for _, code in blocks("docs/hangs.md") for line in code.splitlines()]
     launcher = "torchrun" if runtime == "raw" else "python"
     return [
         (["env", *line.replace("29501", str(port)).split()], variables)

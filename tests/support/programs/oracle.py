@@ -24,8 +24,8 @@ from .program import Call, Checkpoint, Grad, Limit, Program, Statement, Trace, W
 from .ranks import run_on_rank
 from .reference import run_single_process
 
-# The only cases that are allowed to be silently wrong. Each string is the start of an entry under
-# "Wrong results without an error" in docs/troubleshooting.md.
+# The only cases that are allowed to be silently wrong. Each string is the start of an entry in
+# docs/wrong_results.md.
 SKIPPED = "`torch.autograd.grad` misses other ranks' contributions"
 OTHER_PASS = "A gradient arrives in the wrong backward pass"
 NOT_RECOMPUTED = "A reentrant checkpoint with no inputs that require grad"
