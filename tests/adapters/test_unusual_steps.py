@@ -294,7 +294,7 @@ def keep_loss(self: Any, x: Tensor, batch_idx: int) -> None:
 
 
 def step_of_guide(containing: str) -> Any:
-    (code,) = [code for _, code in blocks("docs/howto/lightning.md") if containing in code]
+    (code,) = [code for _, code in blocks("docs/gradients.md") if containing in code]
     namespace: dict[str, Any] = {"torch": torch}
     exec(code, namespace)
     return namespace["training_step"]
@@ -375,4 +375,4 @@ def test_guide_quotes_the_error_of_two_forward_passes_without_a_join(rank: int) 
     message = "has already run and freed" if rank else "backward through the graph a second time"
     with pytest.raises(RuntimeError, match=message):
         make_trainer().fit(make_model(manual=True, training_step=training_step), loader(rank))
-    assert message in (ROOT / "docs/howto/lightning.md").read_text("utf-8")
+    assert message in (ROOT / "docs/gradients.md").read_text("utf-8")

@@ -151,11 +151,11 @@ def test_comparison_with_lightning(tmp_path: Path) -> None:
         expected = Counter(i for batch in whole.batches for i in batch)
         actual = Counter(i for batch in first.batches + rest.batches for i in batch)
         error = float((rest.weights - whole.weights).abs().max())
-        difference = "Under 1e-12" if error < 1e-12 else f"{error:.2f}"
-        counts = [(actual - expected).total(), (expected - actual).total()]
-        measured.append([*map(str, counts), difference])
-    rows = table("docs/howto/resuming.md", "Compared with Lightning's sampler")
-    assert measured == [cells for _, *cells in rows]
+        difference = "under 1e-12" if error < 1e-12 else f"{error:.2f}"
+        extra, skipped = (actual - expected).total(), (expected - actual).total()
+        measured.append(f"{extra} extra samples, {skipped} skipped, weight difference {difference}")
+    rows = table("benchmarks/README.md", "Other measurements")
+    assert measured == [result for what, result, _ in rows if what.startswith("Resuming with")]
 
 
 # ---- every point at which a Trainer can save, in a single process --------------------------------

@@ -20,8 +20,9 @@ from torch.utils.data import DataLoader
 from adapters.fabric import FabricAdapter
 from adapters.lightning import LightningAdapter
 from adapters.raw_ddp import RawDDPAdapter
-from collectives import Exchange, Ring
+from collectives import Exchange, Ring, even_steps
 from collectives.errors import ExchangeMismatch
+from collectives.nn import global_mean
 from tests.support import docs
 from tests.support.lightning_runners import make_runtime
 
@@ -326,3 +327,16 @@ def test_metrics_with_different_keys(rank: int) -> None:
     module = Module(validation_step=lambda *_: None, on_validation_epoch_end=log_metrics)
     logged = make_runtime("Trainer").validate(module, as_loader([0]), verbose=False)
     assert logged == [{"bird": 7.0, "cat": 5.0, "dog": 3.0}]
+
+
+def test_training_on_every_batch(rank: int) -> None:
+    ring = Exchange(Ring, RawDDPAdapter())
+    batches = [[[1.0, 2.0], [4.0]], [[6.0]], []][rank]
+    weight = torch.ones((), requires_grad=True)
+    losses = []
+    for batch in even_steps(batches, ring, mode="max_size"):
+        x = torch.empty(0) if batch is None else torch.tensor(batch)
+        loss = global_mean(weight * x, ring)
+        ring.join(loss).backward()
+        losses.append(loss.item())
+    assert losses == [3.0, 4.0]

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import shutil
 from pathlib import Path
 from typing import Any
 
 import lightning
 import pytest
 import torch
+from lightning.pytorch.callbacks import ModelCheckpoint
 from torch import Tensor
 from torch.utils.data import DataLoader
 
@@ -64,19 +66,29 @@ class Foreign(lightning.LightningModule):
         return torch.optim.SGD(self.parameters(), lr=0)
 
 
+class Scored(Foreign):
+    def on_validation_epoch_start(self) -> None:
+        self.outputs: list[tuple[Tensor, Tensor]] = []
+
+    def validation_step(self, batch: dict[str, Tensor]) -> None:
+        self.outputs.append((self(batch["x"]), batch["label"]))
+
+
 @pytest.mark.slow
 def test_opening_script(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    Path("validate.py").write_text(docs.script(PAGE, "validate.py"))
-    assert dict(docs.blocks(PAGE))["text"] in docs.run_command("python validate.py")
+    shutil.copy(docs.ROOT / "examples/validate.py", tmp_path)
+    expected = "['0.png', '1.png', '2.png', '3.png', '4.png'] torch.Size([5, 3])\n"
+    assert expected in docs.run_command("python validate.py")
 
 
 @pytest.mark.sample("ranks=2")
 @pytest.mark.ranks(1, 2, 3, timeout=60)
 def test_metric_of_one_rank_selects_the_checkpoint(tmp_path: Path) -> None:
-    model = type("Model", (load_example("Scored"), Foreign), {})()
+    hook = load_example("on_validation_epoch_end")
+    model = type("Model", (Scored,), {"on_validation_epoch_end": hook})()
     model.ring = Exchange(Ring, LightningAdapter(model))
-    checkpoint = load_example("checkpoint")
+    checkpoint = ModelCheckpoint(monitor="auroc", mode="max")
     trainer = make_runtime(
         "Trainer",
         callbacks=[checkpoint],

@@ -236,8 +236,7 @@ def loss_of_trial(lr: float) -> float:
 @pytest.mark.matrix
 @pytest.mark.cell("Ray Tune, with a plain training loop", "raw")
 def test_trials_of_ray_tune_match_single_process(tmp_path: Path) -> None:
-    code = script("docs/howto/launching.md", "train_tune.py")
-    (tmp_path / "train_tune.py").write_text(code)
+    shutil.copy(ROOT / "examples/train_tune.py", tmp_path)
     output = run(tmp_path, *ray("raw", ["-c", RUN_TUNE, str(tmp_path)]))
     losses = dict(json.loads((tmp_path / "losses.json").read_text()))
     assert losses == pytest.approx({lr: loss_of_trial(lr) for lr in (0.01, 0.1)}, rel=1e-5)
@@ -268,7 +267,7 @@ def port_commands(runtime: str, port: int, busy_port: int) -> list[Command]:
     """
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     variables = {"PATH": path, "MASTER_PORT": busy_port}
-    lines = [line for _, code in blocks("docs/troubleshooting.md") for line in code.splitlines()]
+    lines = [line for _, code in blocks("docs/hangs.md") for line in code.splitlines()]
     launcher = "torchrun" if runtime == "raw" else "python"
     return [
         (["env", *line.replace("29501", str(port)).split()], variables)

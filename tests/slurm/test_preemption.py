@@ -12,14 +12,20 @@ from collectives import read_checkpoint
 from tests.support.docs import script
 from tests.support.preemption import BATCHES, EPOCHS
 from tests.support.slurm import Cluster, Job
-from tests.support.slurm.guide import GUIDE, REQUEUE, SRUN, SRUN_TORCHRUN, assert_no_library_warning
+from tests.support.slurm.guide import (
+    PREEMPTION_GUIDE,
+    REQUEUE,
+    SRUN,
+    SRUN_TORCHRUN,
+    assert_no_library_warning,
+)
 
 pytestmark = [pytest.mark.slurm, pytest.mark.timeout(1200)]
 
 RANKS = 4
 STEPS_BEFORE_SIGNAL = 6
 ALL_BATCHES = list(product(range(EPOCHS), range(BATCHES)))
-TRAIN = script(GUIDE, "train_requeue.py")
+TRAIN = script(PREEMPTION_GUIDE, "train_requeue.py")
 PROJECT = """
 from tests.support import preemption
 from tests.support.slurm.model import Model
@@ -77,7 +83,7 @@ def test_job_is_requeued_before_its_time_limit(uninterrupted: Any, cluster: Clus
 
 def test_job_of_submitit_is_requeued(uninterrupted: Any, cluster: Cluster) -> None:
     write_project(cluster)
-    cluster.write("submit.py", script(GUIDE, "submit.py"))
+    cluster.write("submit.py", script(PREEMPTION_GUIDE, "submit.py"))
     cluster.run("python submit.py")
     job = cluster.latest_job()
     approach_time_limit(cluster, job)

@@ -16,6 +16,7 @@ from adapters.fabric import FabricAdapter
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring, global_batch_sampler
 from collectives.nn import global_mean
+from examples import resume
 from tests.support import docs
 from tests.support.lightning_runners import make_runtime
 from tests.support.releases import needs_exact_resume
@@ -42,7 +43,7 @@ def single_process(dataset: Any) -> Tensor:
 
 
 def run_blocks(dataset: Any) -> dict[str, Any]:
-    namespace: dict[str, Any] = {"__name__": "guide", "dataset": dataset}
+    namespace: dict[str, Any] = {"dataset": dataset, "global_mean": global_mean}
     for language, code in docs.blocks(PAGE):
         if language == "python":
             exec(code, namespace)
@@ -52,7 +53,9 @@ def run_blocks(dataset: Any) -> dict[str, Any]:
 @pytest.mark.slow
 def test_script(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    docs.run_page(PAGE)
+    Path("examples").symlink_to(docs.ROOT / "examples")
+    for line in dict(docs.blocks(PAGE))["console"].splitlines():
+        docs.run_command(line)
     weights = torch.load("checkpoints/epoch=2-step=12.ckpt")["state_dict"]
     torch.testing.assert_close(weights["linear.weight"], single_process(DATASET))
 
@@ -63,7 +66,7 @@ def test_fewer_samples_than_ranks() -> None:
     namespace = run_blocks(dataset)
     torch.manual_seed(0)
     changes = {"training_step": namespace["training_step"]}
-    module = type("Module", (namespace["Regression"],), changes)()
+    module = type("Module", (resume.Regression,), changes)()
     sampler = global_batch_sampler(
         dataset, module.ring, batch_size=16, replicate=(), allow_empty=True
     )
@@ -79,7 +82,7 @@ def test_logging() -> None:
     namespace = run_blocks(dataset)
     torch.manual_seed(0)
     changes = {"validation_step": namespace["validation_step"]}
-    module = type("Module", (namespace["Regression"],), changes)()
+    module = type("Module", (resume.Regression,), changes)()
     sampler = global_batch_sampler(dataset, module.ring, batch_size=16, replicate=(), shuffle=False)
     trainer = make_runtime("Trainer", use_distributed_sampler=True)
     (logged,) = trainer.validate(module, DataLoader(dataset, batch_sampler=sampler), verbose=False)

@@ -1,4 +1,4 @@
-"""Extracts the shell scripts from the launching guide, exactly as they appear there."""
+"""Extracts the shell scripts from the guides, exactly as they appear there."""
 
 from __future__ import annotations
 
@@ -6,12 +6,13 @@ import re
 
 from tests.support.docs import ROOT
 
-GUIDE = "docs/howto/launching.md"
+LAUNCHING_GUIDE = "docs/howto/launching.md"
+PREEMPTION_GUIDE = "docs/howto/preemption.md"
 
 
-def shell_script(heading: str) -> str:
+def shell_script(guide: str, heading: str) -> str:
     """Return the first ``bash`` block below a heading."""
-    page = (ROOT / GUIDE).read_text(encoding="utf-8")
+    page = (ROOT / guide).read_text(encoding="utf-8")
     _, section = page.split(f"# {heading}\n")
     scripts: list[str] = re.findall(r"```bash\n(.*?)```", section, re.DOTALL)
     return scripts[0]
@@ -24,7 +25,7 @@ def assert_no_library_warning(output: str) -> None:
     assert not re.search(r"/(adapters|collectives)/[\w/]+\.py:\d+: ", output), output
 
 
-SRUN = shell_script("SLURM")
-SRUN_TORCHRUN = shell_script("srun with torchrun")
-INTERACTIVE = shell_script("An interactive shell")
-REQUEUE = shell_script("Requeueing")
+SRUN = shell_script(LAUNCHING_GUIDE, "SLURM")
+SRUN_TORCHRUN = shell_script(LAUNCHING_GUIDE, "srun with torchrun")
+INTERACTIVE = shell_script(LAUNCHING_GUIDE, "An interactive shell")
+REQUEUE = shell_script(PREEMPTION_GUIDE, "Requeueing")
