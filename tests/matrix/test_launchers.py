@@ -236,8 +236,7 @@ def loss_of_trial(lr: float) -> float:
 @pytest.mark.matrix
 @pytest.mark.cell("Ray Tune, with a plain training loop", "raw")
 def test_trials_of_ray_tune_match_single_process(tmp_path: Path) -> None:
-    code = script("docs/howto/launching.md", "train_tune.py")
-    (tmp_path / "train_tune.py").write_text(code)
+    shutil.copy(ROOT / "examples/train_tune.py", tmp_path)
     output = run(tmp_path, *ray("raw", ["-c", RUN_TUNE, str(tmp_path)]))
     losses = dict(json.loads((tmp_path / "losses.json").read_text()))
     assert losses == pytest.approx({lr: loss_of_trial(lr) for lr in (0.01, 0.1)}, rel=1e-5)
