@@ -63,9 +63,7 @@ def test_exchange_helps_with_each_of_six_seeds(monkeypatch: pytest.MonkeyPatch) 
     assert min(gaps) > 0
     assert min(gaps, key=lambda gap: abs(gap - mean(gaps))) == gaps[demo.SEED]
     figures = f"{mean(exchange):.1f}% with the exchange and {mean(alone):.1f}% without"
-    assert figures in " ".join(
-        (ROOT / "docs/howto/contrastive.md").read_text(encoding="utf-8").split()
-    )
+    assert figures in " ".join((ROOT / "benchmarks/README.md").read_text(encoding="utf-8").split())
 
     # The gain shrinks as a rank's batch grows.
     monkeypatch.setattr(demo, "BATCH_SIZE", 16)

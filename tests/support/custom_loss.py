@@ -1,4 +1,4 @@
-"""Checks the recipes in the custom loss guide against plain single-process PyTorch."""
+"""Checks the recipes in the custom loss guide and its example against single-process PyTorch."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from torch.nn.functional import normalize, softplus
 from torch.testing import assert_close
 
 from collectives import Adapter, Exchange, Ring
+from examples.losses import masked_loss, queue_loss, sigmoid_loss, simclr_loss
 
 from .docs import blocks
 
@@ -95,17 +96,17 @@ def check_recipe(
         case "info_nce":
             loss = guide.info_nce(queries, keys, ring, SCALE)
         case "mask":
-            loss = guide.masked_loss(queries, keys, torch.tensor(IDS)[rows].to(device), ring, SCALE)
+            loss = masked_loss(queries, keys, torch.tensor(IDS)[rows].to(device), ring, SCALE)
         case "simclr":
-            loss = guide.simclr_loss(queries, keys, ring, SCALE)
+            loss = simclr_loss(queries, keys, ring, SCALE)
         case "queue":
-            loss, next_queue = guide.queue_loss(queries, keys, queue.to(device), ring, SCALE)
+            loss, next_queue = queue_loss(queries, keys, queue.to(device), ring, SCALE)
             assert_close(next_queue.cpu(), torch.cat([all_keys, queue[:2]]))
             assert not next_queue.requires_grad
         case "tokens":
             loss = token_loss(queries, keys, [LENGTHS[row] for row in rows], ring)
         case "sigmoid":
-            loss = guide.sigmoid_loss(queries, keys, ring)
+            loss = sigmoid_loss(queries, keys, ring)
         case _:
             raise ValueError(recipe)
     ring.join(loss / len(sizes)).backward()  # DDP would average the gradients.

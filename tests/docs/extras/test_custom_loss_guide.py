@@ -21,6 +21,8 @@ from collectives import Exchange, Ring, global_batch_sampler
 from collectives.errors import ExchangeMismatch
 from collectives.nn import ClipLoss, global_mean
 from collectives.testing import simulate
+from examples import losses as example
+from examples.accumulation import Tagger
 from tests.support.custom_loss import PAGE, RECIPES, check_recipe, diagonal_loss, load_guide
 from tests.support.docs import ROOT, run_command, script
 from tests.support.lightning_runners import make_runtime
@@ -60,6 +62,10 @@ def test_recipes_in_real_processes() -> None:
         check_recipe(RawDDPAdapter(), recipe, [4, 0, 3])
 
 
+def test_example_checks_its_own_recipes() -> None:
+    example.main()
+
+
 def test_loss_is_zero_if_all_batches_are_empty() -> None:
     x = torch.zeros(0, 4)
     assert on_two_ranks(lambda e: guide.info_nce(x, x, e)).tolist() == [0, 0]
@@ -74,7 +80,7 @@ def test_short_batch_has_the_right_targets_and_weight() -> None:
 
 def test_queue_counts_once_but_hard_negatives_are_gathered() -> None:
     *x, queue = torch.eye(3).split(1)
-    losses = on_two_ranks(lambda e: guide.queue_loss(x[e.rank], x[e.rank], queue, e, 1.0)[0])
+    losses = on_two_ranks(lambda e: example.queue_loss(x[e.rank], x[e.rank], queue, e, 1.0)[0])
     assert round(losses.mean().item(), 3) == 0.551
     clip_loss = ClipLoss(symmetric=False)
     losses = on_two_ranks(lambda e: clip_loss(x[e.rank], x[e.rank], 1.0, hard_negatives=queue))
@@ -127,12 +133,24 @@ TABLE: dict[str, tuple[Callable[..., Tensor], Callable[..., Tensor]]] = {
 def test_row_of_the_table_inside_a_loss(row: str) -> None:
     original, port = TABLE[row]
     x = torch.randn(7, 3, dtype=torch.float64, requires_grad=True)
-    guide.check_port(
+    example.check_port(
         lambda *inputs: original(*inputs).sin().sum(),
         lambda *inputs: port(*inputs).sin().sum(),
         (x, LABELS),
         sizes=[4, 0, 3],
     )
+
+
+def test_port_that_combines_statistics_and_a_mask() -> None:
+    def original(x: Tensor, targets: Tensor) -> Any:
+        return (x.sum(1) - targets).square()[targets > 0].mean() + guide.original(x)
+
+    def port(x: Tensor, targets: Tensor, ring: Exchange) -> Any:
+        errors = (x.sum(1) - targets).square()
+        return global_mean(errors, ring, mask=targets > 0) + guide.port(x, ring)
+
+    x = torch.randn(7, 4, dtype=torch.float64, requires_grad=True)
+    example.check_port(original, port, (x, torch.tensor([1, 1, 2, 0, 4, 0, 0])), sizes=[4, 0, 3])
 
 
 @pytest.mark.parametrize(
@@ -147,7 +165,7 @@ def test_row_of_the_table_inside_a_loss(row: str) -> None:
 def test_check_finds_a_wrong_port_of_a_small_loss(port: Callable[..., Tensor]) -> None:
     x = torch.tensor([1.0, 1.0, 4.0, 0.0], dtype=torch.float64, requires_grad=True)
     with pytest.raises(AssertionError, match="not close"):
-        guide.check_port(
+        example.check_port(
             lambda x: 1e-8 * x[x > 0].mean(), lambda x, e: 1e-8 * port(x, e), (x,), sizes=[2, 2]
         )
 
@@ -180,7 +198,7 @@ def test_accumulation_has_the_weights_of_one_large_batch(rank: int, runtime: str
         trainer = make_runtime(
             runtime, max_epochs=1, accumulate_grad_batches=3, gradient_clip_val=1
         )
-        module = guide.Tagger(model)
+        module = Tagger(model)
         module.typical_count = 0.5
         trainer.fit(module, DataLoader(microbatches, batch_size=None))
     else:

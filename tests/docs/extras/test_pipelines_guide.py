@@ -1,10 +1,13 @@
-"""The programs of the guide to send and recv equal one process, or fail as the guide shows."""
+"""The pipeline guide and its example match a single process, or fail as the guide describes."""
 
 from __future__ import annotations
 
+import re
 import runpy
 from collections import deque
+from collections.abc import Callable
 from copy import deepcopy
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -21,16 +24,17 @@ from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Mesh, Ring, rank_local
 from collectives.errors import ExchangeMismatch, ExchangeTimeout
 from collectives.testing import simulate
+from examples import pipeline as example
 from tests.support import accelerator
-from tests.support.docs import ROOT, blocks, load_function, run_page
+from tests.support.docs import ROOT, load_function, run_page
 from tests.support.lightning_runners import make_runtime
 
-PAGE = "docs/howto/send_recv.md"
+PAGE = "docs/howto/pipelines.md"
 
 
 @pytest.fixture
 def scripts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Save the scripts of the guide, and return their folder."""
+    """Save the guide's script, and return its folder."""
     monkeypatch.chdir(tmp_path)
     run_page(PAGE, commands=False)
     return tmp_path
@@ -57,23 +61,22 @@ def test_pipeline_equals_single_process(scripts: Path) -> None:
 @pytest.mark.sample("ranks=3")
 @pytest.mark.filterwarnings("ignore:::lightning")
 @pytest.mark.ranks(1, 2, 3, timeout=100)
-def test_trainer_equals_single_process(scripts: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_trainer_equals_single_process(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def trainer_on_these_ranks(**options: Any) -> Any:
         del options["devices"]
         options.setdefault("use_distributed_sampler", True)  # This is Lightning's default.
         return make_runtime("Trainer", **options)
 
-    monkeypatch.chdir(scripts)
-    monkeypatch.syspath_prepend(scripts)
+    monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(lightning, "Trainer", trainer_on_these_ranks)
-    script = runpy.run_path("pipeline_lightning.py", run_name="__main__")
-    inputs = script["inputs"]
-    full = script["make_model"]()
-    train_in_single_process(full, inputs.split(14))
-    assert_close(torch.cat(script["outputs"]), full(inputs))
+    full = example.make_model()  # This also seeds the inputs.
+    inputs = torch.randn(42, 8)
+    outputs = example.train_pipeline(inputs, "cpu")
+    train_in_single_process(full, list(inputs.split(14)))
+    assert_close(torch.cat(outputs), full(inputs))
     assert_close(torch.load("pipeline.ckpt")["state_dict"], full.state_dict(prefix="layers."))
     torch.distributed.destroy_process_group()
-    assert_close(script["Pipeline"].load_from_checkpoint("pipeline.ckpt")(inputs), full(inputs))
+    assert_close(example.Pipeline.load_from_checkpoint("pipeline.ckpt")(inputs), full(inputs))
 
 
 @pytest.mark.parametrize("sizes", [(1,), (1, 1, 1), (5, 5), (14, 16)], ids=str)
@@ -86,24 +89,24 @@ def test_loss_of_a_short_batch(scripts: Path, sizes: tuple[int, ...]) -> None:
         exchange = Exchange(Ring, adapter)
         x = batches[exchange.rank]
         stage = script["own_stage"](full, exchange)
-        return script["pipeline_loss"](stage, exchange, x, x.argmax(1))
+        losses = script["pipeline_loss"], example.pipeline_loss
+        return [loss(stage, exchange, x, x.argmax(1)) for loss in losses]
 
     expected = cross_entropy(full(batches[0]), batches[0].argmax(1))
-    assert_close(simulate(len(sizes), program)[-1], expected)
+    assert_close(simulate(len(sizes), program)[-1], [expected] * 2)
 
 
 def check_two_pipelines(device: str, *, by_hand: bool) -> None:
-    script = runpy.run_path("two_pipelines.py")
-    pipelines: Any = script["Pipelines"]
-    step_by_hand = load_function(PAGE, "step_by_hand")
+    pipelines: Any = example.Pipelines
 
     class ByHand(pipelines):  # type: ignore[misc]
         def training_step(self, batch: list[Tensor]) -> None:
+            x, labels = batch
             self.optimizers().zero_grad()
-            step_by_hand(self.layers, self.exchange, *batch, backward=self.manual_backward)
+            example.step_by_hand(self.layers, self.exchange, x, labels, self.manual_backward)
             self.optimizers().step()
 
-    full = script["make_model"]()
+    full = example.make_model()
     inputs = torch.randn(30, 8)  # The last batch of each pipeline has one sample.
     model = (ByHand if by_hand else pipelines)(TensorDataset(inputs, inputs.argmax(1)))
     model.automatic_optimization = not by_hand
@@ -128,10 +131,9 @@ def check_two_pipelines(device: str, *, by_hand: bool) -> None:
 @pytest.mark.parametrize("sender", ["autograd", "hand"])
 @pytest.mark.ranks(4, timeout=100)
 def test_two_pipelines_equal_single_process(
-    sender: str, scripts: Path, monkeypatch: pytest.MonkeyPatch
+    sender: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.chdir(scripts)
-    monkeypatch.syspath_prepend(scripts)
+    monkeypatch.chdir(tmp_path)
     check_two_pipelines("cpu", by_hand=sender == "hand")
 
 
@@ -140,16 +142,14 @@ def test_two_pipelines_equal_single_process(
 @pytest.mark.parametrize("sender", ["autograd", "hand"])
 @accelerator.ranks(4)
 def test_two_pipelines_on_an_accelerator(
-    sender: str, scripts: Path, monkeypatch: pytest.MonkeyPatch
+    sender: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.chdir(scripts)
-    monkeypatch.syspath_prepend(scripts)
+    monkeypatch.chdir(tmp_path)
     check_two_pipelines("cuda", by_hand=sender == "hand")
 
 
 @pytest.mark.parametrize(("pipelines", "stages"), [(1, 1), (2, 1), (1, 2), (2, 3)])
 def test_scale_of_gradients_that_are_sent_by_hand(pipelines: int, stages: int) -> None:
-    step_by_hand = load_function(PAGE, "step_by_hand")
     full = nn.Sequential(*(nn.Linear(8, 8) for _ in range(stages)))
     inputs = torch.randn(6, 8)
     mesh = Mesh((pipelines, stages), axes=("data", "stage"))
@@ -160,7 +160,7 @@ def test_scale_of_gradients_that_are_sent_by_hand(pipelines: int, stages: int) -
         layer = deepcopy(full[stage])
         rank_local(layer, exchange, "weight", "bias", samples="same", axis="stage")
         x = inputs.chunk(pipelines)[pipeline]
-        step_by_hand(layer, exchange, x, x.argmax(1), backward=torch.autograd.backward)
+        example.step_by_hand(layer, exchange, x, x.argmax(1), backward=torch.autograd.backward)
         return [parameter.grad for parameter in layer.parameters()]
 
     gradients = simulate(mesh.size, program)
@@ -193,34 +193,54 @@ def test_one_call_discovers_the_shapes_of_both_directions(rank: int) -> None:
         assert_close(tensors[rank].grad, 2 * tensors[rank])
 
 
-def ask(exchange: Exchange, x: Tensor) -> Any:
-    """Run the guide's ``ask_fails`` with ``sending.wait()`` moved up a line, as it advises."""
-    (code,) = [code for _, code in blocks(PAGE) if "def ask_fails(" in code]
-    *start, receive, wait, end = code.splitlines()
-    assert wait.strip() == "sending.wait()"
-    namespace: dict[str, Any] = {"torch": torch}
-    exec("\n".join([*start, wait, receive, end]), namespace)
-    return namespace["ask_fails"](exchange, x)
+def swap_fails(exchange: Exchange, x: Tensor) -> Tensor:
+    """Start a send on both ranks before receiving."""
+    rank = exchange.rank
+    sending = exchange.permute(x, [(rank, 1 - rank)], async_op=True)
+    received = exchange.permute(torch.empty_like(x), [(1 - rank, rank)])
+    sending.wait()
+    return received
 
 
-def gradient_through(name: str) -> Tensor | None:
+def ask(exchange: Exchange, x: Tensor, *, waits_first: bool = True) -> Tensor:
+    """Send a question from rank 0 to rank 1, and an answer back."""
+    if exchange.rank == 1:
+        question = exchange.permute(torch.empty_like(x), [(0, 1)])
+        return exchange.permute(x * question, [(1, 0)])
+    sending = exchange.permute(x, [(0, 1)], async_op=True)
+    if waits_first:
+        sending.wait()
+    answer = exchange.permute(torch.empty_like(x), [(1, 0)])
+    if not waits_first:
+        sending.wait()
+    return answer
+
+
+def gradient_through(function: Callable[[Exchange, Tensor], Tensor]) -> Tensor | None:
     exchange = Exchange(Ring, RawDDPAdapter())
     x = torch.tensor(2.0 + exchange.rank, requires_grad=True)
-    function = ask if name == "ask" else load_function(PAGE, name)
     result = function(exchange, x)
     exchange.join((1 + exchange.rank) * result).backward()
     return x.grad
 
 
-@pytest.mark.parametrize(("name", "gradients"), [("swap", [2, 1]), ("ask", [3, 2])])
 @pytest.mark.ranks(2)
-def test_habit_of_isend_and_its_fix(name: str, gradients: list[int], rank: int) -> None:
-    assert gradient_through(name) == gradients[rank]
-    with pytest.raises(ExchangeMismatch) as caught:
-        gradient_through(f"{name}_fails")
-    codes = [code for _, code in blocks(PAGE)]
-    (index,) = [i for i, code in enumerate(codes) if f"def {name}_fails(" in code]
-    assert f"ExchangeMismatch: {caught.value}".startswith(codes[index + 1].strip())
+def test_both_ranks_send_first(rank: int) -> None:
+    assert gradient_through(load_function(PAGE, "swap")) == [2, 1][rank]
+    message = "the options differ"
+    assert message in (ROOT / PAGE).read_text("utf-8")
+    calls = "rank 0 calls permute(pairs=0->1), but rank 1 calls permute(pairs=1->0)."
+    with pytest.raises(ExchangeMismatch, match="^" + re.escape(f"{message}: {calls}")):
+        gradient_through(swap_fails)
+
+
+@pytest.mark.ranks(2)
+def test_waiting_on_a_send_after_receiving_the_reply(rank: int) -> None:
+    assert gradient_through(ask) == [3, 2][rank]
+    message = "rank 0 and rank 1 are in the backward passes of different calls"
+    assert message in (ROOT / PAGE).read_text("utf-8")
+    with pytest.raises(ExchangeMismatch, match=f"^{message}"):
+        gradient_through(partial(ask, waits_first=False))
 
 
 def send_labels_to_the_last_stage(*, receives_first: bool) -> Any:
