@@ -53,7 +53,9 @@ def rank_local(
       gathers the shards in CPU memory. You can load the file on any number of ranks, as long as
       each rank-local tensor is either listed in ``dims`` or has a name that's unique to one shard.
       Any other rank-local tensors are stored per shard, and can only be loaded into the same number
-      of shards. Once a node has been lost, you can no longer save a checkpoint.
+      of shards. Once a node has been lost, you can no longer save a checkpoint. After
+      ``ddp_spawn``, saving from the main process writes all the shards, even if the module there
+      can only contain rank 0's.
     - After the job ends, the module still contains only one shard, so you'll get a ``ContextError``
       if you run it. Load the checkpoint into a new model instead.
 
@@ -233,6 +235,12 @@ class RankLocalParameters:
         local_params.clip_grad_norm_(model.parameters(), 1.0)
         optimizer.step()
         local_params.save("last.ckpt", {"model": model, "optimizer": optimizer})
+
+    If you use a ``GradScaler``, pass it to :meth:`sync_scaler`. If a rank doesn't have any
+    parameters, create its optimizer with an empty group, e.g. ``Adam([{"params": []}])``.
+
+    Save the model rather than its DDP wrapper, whose keys have a ``module.`` prefix. To resume,
+    build the model and optimizer the same way, then call :meth:`load` on every rank.
 
     This object is copied and pickled along with its module.
     """

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import importlib
 import math
 import os
-import sys
+import re
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -16,39 +15,32 @@ import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
-from lightning.pytorch import strategies
 from torch import Tensor, nn
 from torch.nn.functional import mse_loss, pad
 from torch.utils.data import DataLoader, DistributedSampler
 
-from adapters.lightning import RankLocalStrategy
 from collectives import Exchange, Mesh
 from collectives.testing import simulate
+from examples import stencils
+from examples.tiles import DATA, MODELS, PREDICTION, make_data, make_strategy, merge
 from tests.support import accelerator
-from tests.support.docs import load_function, script
+from tests.support.docs import ROOT, load_function
 from tests.support.lightning_runners import make_runtime
-from tests.support.releases import LOADS_BEFORE_CONFIGURE_MODEL, needs_model_parallel
 
 pytestmark = pytest.mark.filterwarnings("ignore:::lightning")
 
 PAGE = "docs/howto/mesh.md"
 DIMS = {-2: "y", -1: "x"}
-MODELS = {
-    "tiles": "Forecast",
-    "hosts": "ForecastOnHosts",
-    "masked": "MaskedForecast",
-    "learned_map": "ForecastWithMap",
-}
 
 
 class Reference(nn.Module):
-    """The model of one of the guide's scripts, on the whole grid."""
+    """One of the models in examples/tiles.py, on the whole grid."""
 
     def __init__(self, name: str) -> None:
         super().__init__()
         self.conv = nn.Conv2d(1, 1, 3, padding=1)
         self.gain = nn.Parameter(torch.ones(9, 13)) if name == "learned_map" else 1
-        self.is_sea = torch.tensor(np.load("sea.npy")) if name == "masked" else 1
+        self.is_sea = torch.tensor(np.load(DATA / "sea.npy")) if name == "masked" else 1
 
     def forward(self, field: Tensor) -> Tensor:
         field = field * self.gain
@@ -57,7 +49,7 @@ class Reference(nn.Module):
         return field * self.is_sea
 
     def fit(self, batch_size: int) -> None:
-        samples: Any = torch.tensor(np.load("train.npy"))
+        samples: Any = torch.tensor(np.load(DATA / "train.npy"))
         optimizer = torch.optim.SGD(self.parameters(), lr=0.1)
         for batch in DataLoader(samples, batch_size, sampler=DistributedSampler(samples, 1, 0)):
             optimizer.zero_grad()
@@ -66,25 +58,17 @@ class Reference(nn.Module):
 
 
 def check_job(name: str, tiles: tuple[int, int], directory: Path, device: str = "cpu") -> None:
-    """Check the validation loss, the saved prediction and the checkpoint of a script."""
+    """Check the validation loss, the saved prediction and the checkpoint of a model."""
     rank, size = dist.get_rank(), dist.get_world_size()
     os.chdir(directory)
     if rank == 0:
-        exec(script(PAGE, "make_data.py"), {})
-        for file in (f"{stem}.py" for stem in MODELS):
-            Path(file).write_text(script(PAGE, file))
+        make_data()
     dist.barrier()
-    sys.path.insert(0, str(directory))
-    module = importlib.import_module(name)
     torch.backends.cudnn.allow_tf32 = False
 
     torch.manual_seed(0)
-    model = getattr(module, MODELS[name])(tiles)
-    strategy: object = "ddp"
-    if name == "masked":
-        strategy = RankLocalStrategy()
-    elif name == "learned_map":
-        strategy = strategies.ModelParallelStrategy(size, 1, save_distributed_checkpoint=False)
+    model = MODELS[name](tiles)
+    strategy = make_strategy(name, size)
     trainer = make_runtime(
         "Trainer", accelerator=device, strategy=strategy, max_epochs=1, use_distributed_sampler=True
     )
@@ -103,15 +87,13 @@ def check_job(name: str, tiles: tuple[int, int], directory: Path, device: str = 
     torch.manual_seed(0)
     reference = Reference(name)
     reference.fit(batch_size=2 * replicas)
-    fields, targets = torch.tensor(np.load("val.npy")).unbind(1)
+    fields, targets = torch.tensor(np.load(DATA / "val.npy")).unbind(1)
     expected = reference(fields)
     assert logged == pytest.approx(mse_loss(expected, targets).item(), rel=1e-5)
-    if name == "hosts":
-        module.merge((5, 1, 9, 13))
-    torch.testing.assert_close(torch.tensor(np.load("prediction.npy")), expected)
+    if name == "nodes":
+        merge()
+    torch.testing.assert_close(torch.tensor(np.load(PREDICTION)), expected)
     loaded = type(model).load_from_checkpoint("last.ckpt", map_location="cpu")
-    if LOADS_BEFORE_CONFIGURE_MODEL:
-        loaded.configure_model()
     torch.testing.assert_close(loaded.state_dict(), reference.state_dict())
     torch.testing.assert_close(loaded(fields), expected)
 
@@ -119,13 +101,11 @@ def check_job(name: str, tiles: tuple[int, int], directory: Path, device: str = 
 @pytest.mark.sample("ranks=4")
 @pytest.mark.ranks(1, 4, 8, timeout=120)
 def test_job_matches_single_process(world_size: int, tmp_path: Path) -> None:
-    check_job("tiles", (2, 2) if world_size > 1 else (1, 1), tmp_path)
+    check_job("plain", (2, 2) if world_size > 1 else (1, 1), tmp_path)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "name", ["hosts", "masked", pytest.param("learned_map", marks=needs_model_parallel)]
-)
+@pytest.mark.parametrize("name", ["nodes", "masked", "learned_map"])
 @pytest.mark.ranks(4, 6, timeout=120)
 def test_recipe_matches_single_process(name: str, world_size: int, tmp_path: Path) -> None:
     """Six ranks are two replicas of three tiles, which a DTensor cuts unlike ``local_slices``."""
@@ -134,7 +114,7 @@ def test_recipe_matches_single_process(name: str, world_size: int, tmp_path: Pat
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("name", "rows"), [("tiles", 2), ("tiles", 1), ("masked", 1), ("learned_map", 1)]
+    ("name", "rows"), [("plain", 2), ("plain", 1), ("masked", 1), ("learned_map", 1)]
 )
 @accelerator.lightning_ddp
 @accelerator.ranks(4)
@@ -164,9 +144,23 @@ def check_stencil(
     simulate(6, program)
 
 
-def test_condition_on_each_wall() -> None:
-    pad_with_walls = load_function(PAGE, "pad_with_walls")
+def test_halo_replaces_padding() -> None:
+    def laplacian(u: Tensor) -> Tensor:
+        return u[:-2, 1:-1] + u[2:, 1:-1] + u[1:-1, :-2] + u[1:-1, 2:] - 4 * u[1:-1, 1:-1]
 
+    field = torch.randn(5, 10)
+    expected = laplacian(pad(field, (1, 1, 1, 1)))
+
+    def program(adapter: Any) -> None:
+        exchange = Exchange(Mesh((2, 3), axes=("y", "x")), adapter)
+        own = exchange.local_slices(field.shape, DIMS)
+        padded = exchange.halo_exchange(field[own], DIMS, width=1)
+        assert torch.equal(laplacian(padded), expected[own])
+
+    simulate(6, program)
+
+
+def test_condition_on_each_wall() -> None:
     def blur(padded: Tensor) -> Tensor:
         return padded.unfold(0, 3, 1).unfold(1, 3, 1).mean((2, 3))
 
@@ -174,7 +168,7 @@ def test_condition_on_each_wall() -> None:
         u = torch.cat([torch.full_like(u[:1], 9), u, u[-1:]])
         return blur(torch.cat([-u[:, :1], u, u[:, -1:] + 0.5], dim=1))
 
-    check_stencil(lambda u, exchange: blur(pad_with_walls(u, exchange)), full)
+    check_stencil(lambda u, exchange: blur(stencils.pad_with_walls(u, exchange)), full)
 
 
 @pytest.mark.parametrize("ticks", [1, 3])
@@ -185,7 +179,7 @@ def test_wide_halo_lasts_for_several_ticks(ticks: int) -> None:
             u = (u[:-2, 1:-1] + u[2:, 1:-1] + u[1:-1, :-2] + u[1:-1, 2:]) / 4
         return u
 
-    check_stencil(partial(load_function(PAGE, "diffuse"), rounds=2, ticks=ticks), full)
+    check_stencil(partial(stencils.diffuse, rounds=2, ticks=ticks), full)
 
 
 def test_bilinear_upsampling() -> None:
@@ -203,6 +197,30 @@ def test_bilinear_upsampling() -> None:
         (nn.BatchNorm2d(3, affine=False, track_running_stats=False), (0, 2, 3), None),
     ],
 )
-def test_normalization(layer: nn.Module, dims: tuple[int, ...], axis: object) -> None:
-    normalize = partial(load_function(PAGE, "normalize"), dims=dims, axis=axis)
+def test_normalization(layer: nn.Module, dims: tuple[int, ...], axis: Any) -> None:
+    normalize = partial(stencils.normalize, dims=dims, axis=axis)
     check_stencil(lambda x, e: normalize(x, e).sin(), lambda x: layer(x).sin(), batch=(2, 3))
+
+
+def test_pooling_needs_aligned_tiles() -> None:
+    def program(adapter: Any, multiple_of: int) -> list[float]:
+        exchange = Exchange(Mesh((2,), axes=("x",)), adapter)
+        cells = torch.tensor([[1.0, 2, 3, 4, 5, 6]])
+        own = exchange.local_slices(cells.shape, {-1: "x"}, multiple_of=multiple_of)
+        return nn.functional.avg_pool1d(cells[own], 2)[0].tolist()
+
+    assert simulate(2, program, 1) == [[1.5], [4.5]]
+    assert simulate(2, program, 2) == [[1.5, 3.5], [5.5]]
+
+
+def test_gathered_tiles_match_a_single_tile() -> None:
+    stencils.main()
+
+
+def test_fragments_come_from_the_examples() -> None:
+    source = "".join(
+        (ROOT / "examples" / x).read_text("utf-8") for x in ("tiles.py", "stencils.py")
+    )
+    page = (ROOT / PAGE).read_text("utf-8")
+    fragments = re.findall(r"^```py\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
+    assert [line for line in "".join(fragments).splitlines() if line not in source] == []
