@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.cells import RUNTIMES
+from tests.support.docs import sections
 
 MATRIX = Path(__file__).parents[1] / "matrix"
 NOT_AVAILABLE = "\N{EN DASH}"  # The runtime does not have the feature.
@@ -23,8 +24,12 @@ CELL = re.compile(rf"yes{SYMBOL}?|{UNSUPPORTED.pattern}|{NOT_AVAILABLE}")
 
 
 def rows() -> list[list[str]]:
-    """Return the cells of each row of the table, replacing "same" with the cell to its left."""
-    text = (Path(__file__).parents[2] / "docs/reference/tested_combinations.md").read_text("utf-8")
+    """Return the cells of each row of the table, replacing "same" with the cell to its left.
+
+    The list of features that are tested in every runtime is returned as additional rows.
+    """
+    page = sections("docs/reference/tested_combinations.md")
+    text = page["features-that-depend-on-the-framework"]
     table = text[text.index("| feature |") :].partition("\n\n")[0]
     lines = table.splitlines()
     result = [[cell.strip() for cell in line.strip("|").split("|")] for line in lines[2:]]
@@ -32,6 +37,10 @@ def rows() -> list[list[str]]:
         for column, cell in enumerate(row):
             if cell == "same":
                 row[column] = row[column - 1]
+    for line in page["tested-in-lightning-fabric-and-raw-ddp"].strip().splitlines():
+        match = re.fullmatch(rf"- (.+?)({SYMBOL}?)", line)
+        assert match is not None, line
+        result.append([match[1], *[f"yes{match[2]}"] * len(RUNTIMES)])
     return result
 
 

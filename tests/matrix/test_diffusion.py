@@ -164,7 +164,8 @@ EPOCHS = 2
 
 def guide_module(transformer: nn.Module, videos: object, *, replicas: int, shards: int) -> Any:
     """Return the guide's module. SGD replaces AdamW, which would hide a gradient's scale."""
-    _language, code = blocks("docs/parallel/diffusion.md")[0]
+    page = blocks("docs/parallel/diffusion.md")
+    (code,) = (code for _, code in page if "class FlowMatching(" in code)
     names: dict[str, Any] = {"__name__": "guide"}
     exec(code, names)
     mesh = Mesh((replicas, shards), axes=("data", "context"), periodic=True)

@@ -79,7 +79,7 @@ def sharded_if_converted(model: Any, x: Tensor) -> Tensor:
 
 def documented_architectures() -> dict[str, str]:
     """Map each model type in the guide's table to how its tokens are mixed."""
-    guide = Path(__file__).parents[2] / "docs/parallel/context_parallel_details.md"
+    guide = Path(__file__).parents[2] / "docs/parallel/context_parallel.md"
     pattern = r"^\| (ring|Ulysses|by heads|sharded tensors) \| ([\w, ]*) \|$"
     rows = re.findall(pattern, guide.read_text("utf-8"), re.MULTILINE)
     assert len(rows) > 3

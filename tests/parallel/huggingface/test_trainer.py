@@ -40,7 +40,7 @@ from collectives.parallel import (
 )
 from collectives.parallel.conversion import find_conversions
 from tests.support import accelerator
-from tests.support.docs import advises, blocks, run_command
+from tests.support.docs import advises, run_command, script
 from tests.support.language_models import relative_error, small_model
 from tests.support.triton_interpreter import complete_interpreter
 
@@ -917,7 +917,7 @@ def test_smollm2(name: str, rank: int, tmp_path: Path) -> None:
 @pytest.mark.matrix
 @pytest.mark.parametrize("launcher", ["torchrun --standalone", "accelerate"])
 def test_script_of_the_documentation(launcher: str, tmp_path: Path) -> None:
-    _, code, _ = (code for _, code in blocks("docs/parallel/hf_trainer.md"))
+    code = script("docs/parallel/hf_trainer.md", "finetune.py")
     # The ranks write each argument of print separately, so two lines could interleave.
     report = "print(f'replicas {trainer.accelerator.num_processes} of {config.world_size}')"
     (tmp_path / "finetune.py").write_text(f"{code}{report}")
@@ -932,7 +932,7 @@ def test_script_of_the_documentation(launcher: str, tmp_path: Path) -> None:
 
 @pytest.mark.matrix
 def test_loop_of_the_documentation(tmp_path: Path) -> None:
-    _, _, code = (code for _, code in blocks("docs/parallel/hf_trainer.md"))
+    code = script("docs/parallel/hf_trainer.md", "loop.py")
     report = "print(f'replicas {accelerator.num_processes} batches {len(loader)}')"
     (tmp_path / "loop.py").write_text(f"{code}{report}")
     command = "torchrun --standalone --nproc-per-node 2 loop.py"
