@@ -35,7 +35,7 @@ def apply_recipes(monkeypatch: pytest.MonkeyPatch) -> dict[str, Operation]:
             continue
         exec(code, namespace)
         owner = Exchange if path == "collectives/exchange.py" else module
-        for name in re.findall(r"^(?:def )?(\w+)(?:\(| = )", code, re.MULTILINE):
+        for name in re.findall(r"^(?:def )?(\w+)(?:\(|: Final = )", code, re.MULTILINE):
             monkeypatch.setattr(owner, name, namespace[name], raising=False)
     function = vars(functional)["all_stack"]
     rows["functional"] = rows["all_stack"]._replace(call=lambda _, x: function(x))
@@ -102,7 +102,7 @@ def test_mesh_axis_and_pytree(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def prefix_sum(exchange: Exchange, x: torch.Tensor) -> Any:
-    """A collective whose first rank only sends, written as the "Building blocks" table suggests."""
+    """A collective whose first rank only sends, written as ``collective_call.py`` suggests."""
 
     def algorithm(primitives: Primitives, leaves: Leaves) -> WaitFn[Leaves]:
         outgoing = [
@@ -137,6 +137,20 @@ def test_prefix_sum_with_a_frozen_first_rank(
     inputs = [make_input(rank) for rank in range(size)]
     torch.cat(inputs).cumsum(0).square().sum().backward()
     assert simulate(size, program) == [x.grad for x in inputs]
+
+
+def test_checklist_names_every_test_that_enumerates_the_methods() -> None:
+    """A new method fails these tests until it's added to their tables."""
+    page = (ROOT / "docs/adding_operations.md").read_text("utf-8")
+    enumerates = re.compile(r"\b(getmembers|dir)\(exchange\b", re.IGNORECASE)
+    files = {
+        path.relative_to(ROOT / "tests").as_posix()
+        for path in ROOT.glob("tests/**/*.py")
+        if enumerates.search(path.read_text("utf-8"))
+    }
+    assert files
+    tables = {"operations/test_mismatches.py": "support/mismatches.py"}
+    assert [file for file in files if f"| `{tables.get(file, file)}` |" not in page] == []
 
 
 def test_example_in_contributing() -> None:

@@ -5,8 +5,14 @@ built-in types. The unpickler can't look up any class or function, so a message 
 ``Path`` or a NumPy scalar is stored as a *persistent id*, which is plain data as well.
 
 The unpickler doesn't limit its memory use or recursion, so we never give it a payload that doesn't
-match its header. That catches damaged and stray messages, but not forged ones. See "Input
-validation" in ``docs/maintaining.md``.
+match its header. That catches damaged and stray messages, but not forged ones. A forged pickle can
+contain sets, bytes or cycles. It can also make the unpickler run out of memory (with a huge memo
+index), or crash or hang while hashing a deeply nested key. If the program has unpickled a
+``copyreg`` extension code, a forged message could call the class registered under it.
+
+Callers limit a message's size, and only let a description specify tuples, lists and dicts as
+containers. They reject tensor sizes that exceed the device's memory before allocating anything. The
+items of a list of values are only checked by the sender.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
     python -m tests.support.cuda_emulator torchrun --nproc-per-node 2 train.py
 
 A preloaded library stands in for the CUDA runtime, the driver and NCCL. Everything above that layer
-is PyTorch's own code. See docs/maintaining.md for what the emulator can and can't detect.
+is PyTorch's own code. See docs/emulator.md for what the emulator can and can't detect.
 
 ``native/streams``       models streams as vector clocks and detects races
 ``native/runtime``       implements devices, memory, streams and events
