@@ -29,7 +29,8 @@ test-slow: .venv-cpu
 
 # Three of the examples need timm, MONAI or diffusers, which aren't in .venv-cpu.
 EXAMPLES := exchange_lightning exchange_fabric long_context dpo fields segmentation video \
-	sequence waves forces experts experts_fsdp classes diloco gossip
+	sequence waves forces experts experts_fsdp classes diloco gossip \
+	losses accumulation biased_attention pipeline tiles stencils deploy validate
 FIT_RETRIEVER := .venv-cuda-older/bin/python examples/embeddings.py fit --config examples/embeddings.yaml
 examples: export OMP_NUM_THREADS = 1
 examples: .venv-cuda-older/third-party

@@ -27,7 +27,7 @@ def import_packages(*names: str) -> list[Any]:
                 packages.append(package)
     if not packages:
         raise ImportError(
-            f"expected {' or '.join(names)} 2.1 or newer. Run `pip install -U lightning`."
+            f"expected {' or '.join(names)} 2.6 or newer. Run `pip install -U lightning`."
         )
     return packages
 

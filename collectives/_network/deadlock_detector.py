@@ -269,7 +269,7 @@ class DeadlockDetector:
         treat it as waiting, since it may be blocked synchronizing with its device.
         """
         if wait is None or wait.peer is None:
-            return self._store.increment_stream_wait(status)
+            return self._add_stream_wait(status)
         self._announce_unposted_payloads(wait)
         return status
 

@@ -28,7 +28,8 @@ if TYPE_CHECKING:
 
     from ..store import CheckedStore
 
-from .intra_node import IntraNodeTransport, PeerSocket, read_remote
+from . import intra_node
+from .intra_node import IntraNodeTransport, PeerSocket
 
 _CREDENTIALS = struct.Struct("iII")  # Process ID, user ID and group ID.
 _GREETING = struct.Struct("<QQ32s")  # The sender's rank, its token's address, and the token itself.
@@ -280,5 +281,5 @@ def _is_readable(token: str, pid: int, address: int) -> bool:
     size = len(token)
     buffer = ctypes.create_string_buffer(size)
     with suppress(OSError):
-        read_remote(pid, address, ctypes.addressof(buffer), size)
+        intra_node.read_remote(pid, address, ctypes.addressof(buffer), size)
     return buffer.raw == token.encode()

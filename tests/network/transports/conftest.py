@@ -19,7 +19,7 @@ def readable_own_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     """
     # An empty read asks only the kernel, so a fault in the library cannot select the substitute.
     if ctypes.CDLL(None).process_vm_readv(os.getpid(), None, None, None, None, None) != 0:
-        monkeypatch.setattr(intra_node, "_read_remote", read_own_memory)
+        monkeypatch.setattr(intra_node, "read_remote", read_own_memory)
 
 
 def read_own_memory(pid: int, remote: int, local: int, size: int) -> None:

@@ -141,7 +141,7 @@ def test_local_error_is_not_blamed_on_the_peer(monkeypatch: pytest.MonkeyPatch) 
         if rank == 0:
             send(host, 1, data(4))
         else:
-            monkeypatch.setattr(intra_node, "_read_remote", deny)
+            monkeypatch.setattr(intra_node, "read_remote", deny)
             with pytest.raises(PermissionError):
                 wait(receive(host, 0, data(4)))
 
@@ -174,7 +174,7 @@ def secret_tensor(value: int) -> torch.Tensor:
 @pytest.mark.ranks(2)
 @pytest.mark.parametrize("fix", ["none", "clone", "variable"])
 def test_tensor_in_secret_memory(rank: int, fix: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    if intra_node._read_remote.__module__ != intra_node.__name__:  # See readable_own_memory.
+    if intra_node.read_remote.__module__ != intra_node.__name__:  # See readable_own_memory.
         pytest.skip("needs process_vm_readv")
     tensor = secret_tensor(rank)
     if fix == "clone":

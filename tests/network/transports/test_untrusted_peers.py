@@ -55,7 +55,6 @@ def reads(monkeypatch: pytest.MonkeyPatch) -> list[int]:
         read(pid, *args)
 
     monkeypatch.setattr(intra_node, "read_remote", record)
-    monkeypatch.setattr(intra_node_setup, "read_remote", record)
     return pids
 
 
@@ -139,7 +138,9 @@ def test_socket_of_someone_else_is_told_nothing(owner: str, reads: list[int]) ->
 
 @pytest.mark.parametrize("name", ["/tmp/.X11-unix/X0", "a" * 200, "\0", TOKEN + "\n"])
 def test_name_of_another_program_is_rejected(name: str) -> None:
-    with pytest.raises(MalformedRecord, match=r"'listen/0' that rank 1 read .* expected a token"):
+    with pytest.raises(
+        MalformedRecord, match=r"'listen/0' in the store .rank 1 .* expected a token"
+    ):
         connect(CheckedStore(forged_store(0, [name, os.getpid()]), 1, 2), range(2), 20)
 
 
