@@ -64,8 +64,20 @@ def check_error_pointer() -> None:
         message = str(error)
     page = Path(collectives.__file__).parent / "docs/errors.md"
     expect(f"See {page}#" in message, f"the error doesn't point to {page}: {message}")
-    for link in re.findall(r"\]\(([\w/]+\.md)", page.read_text("utf-8")):
-        expect((page.parent / link).is_file(), f"the wheel has no docs/{link}")
+
+
+def check_manual() -> None:
+    """Check that every link in the manual, and every pointer in an error, has a target."""
+    package = Path(collectives.__file__).parent
+    links = []
+    for page in package.glob("docs/**/*.md"):
+        targets = re.findall(r"\]\((?!https?:)([^)#]+)", page.read_text("utf-8"))
+        links += [page.parent / target for target in targets]
+    for source in [*package.rglob("*.py"), *package.with_name("adapters").rglob("*.py")]:
+        targets = re.findall(r"see_docs\(.([\w/]+\.md)", source.read_text("utf-8"))
+        links += [package / "docs" / target for target in targets]
+    missing = sorted({str(link) for link in links if not link.exists()})
+    expect(bool(links) and not missing, f"the manual is missing {missing}")
 
 
 def check_second_import_path() -> None:
@@ -94,6 +106,7 @@ if __name__ == "__main__":
     check_content(sys.argv[1])
     check_use()
     check_error_pointer()
+    check_manual()
     check_second_import_path()
     check_doctor()
     sys.stdout.write(f"{Path(sys.argv[1]).name} works from {sys.prefix}\n")

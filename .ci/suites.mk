@@ -38,6 +38,7 @@ examples: .venv-cuda-older/third-party
 	.venv-cuda-older/bin/torchrun --standalone --local-addr 127.0.0.1 --nproc-per-node 2 examples/sft.py
 	$(FIT_RETRIEVER) --trainer.devices 3 --trainer.max_steps 10
 	$(FIT_RETRIEVER) --trainer.devices 2 --ckpt_path lightning_logs/embeddings/last.ckpt
+	.venv-cuda-older/bin/python examples/pipeline.py --data-axis
 	set -ex; for name in $(EXAMPLES); do .venv-cuda-older/bin/python examples/$$name.py; done
 
 matrix: python-before-3.15 .venv-cpu .venv-cpu/matrix .venv-mpi/installed .venv-cuda-older/third-party

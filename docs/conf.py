@@ -60,7 +60,7 @@ def reveal_directives(_app: Sphinx, _page: str, source: list[str]) -> None:
 def redirect_readmes(app: Sphinx, doctree: nodes.document) -> None:
     """Redirect each ``README.md`` link to the docs page that includes that README.
 
-    The README is part of the front page, so its own link to that page jumps to the guides instead.
+    The README is part of the front page, so its own link to that page jumps to the table instead.
     """
     for link in doctree.findall(addnodes.pending_xref):
         if link["reftarget"].endswith("benchmarks/README"):
@@ -68,7 +68,7 @@ def redirect_readmes(app: Sphinx, doctree: nodes.document) -> None:
         elif link["reftarget"].endswith("/README"):
             link["reftarget"] = "index"
         elif link["reftarget"] == app.env.docname == "index":
-            link["reftargetid"] = "all-guides"
+            link["reftargetid"] = "all-pages"
 
 
 def check_links(app: Sphinx, error: Exception | None) -> None:

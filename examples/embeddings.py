@@ -11,7 +11,6 @@ negatives from all ranks, and the script prints the loss and the accuracy on hel
 
 Every step trains on the same global batch no matter how many ranks there are. Up to rounding, you
 get the same losses and weights as from a single uninterrupted run with `--trainer.devices 1`.
-Resuming needs Lightning 2.5 or later.
 """
 
 import ast

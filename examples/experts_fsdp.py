@@ -3,8 +3,7 @@
 The five experts are stored in a single ``DTensor``, so no rank has all of them during training.
 Lightning's ``ModelParallelStrategy`` handles gradient clipping, saving and loading for it like for
 any other weight. The script loads the final checkpoint without a process group and checks it
-against an uninterrupted single-process run. It requires Lightning 2.3 or later and a PyTorch
-version newer than 2.8, because gradient clipping isn't exact in 2.8.
+against an uninterrupted single-process run.
 
     python examples/experts_fsdp.py --devices 2 --accelerator cpu
 """

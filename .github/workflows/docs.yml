@@ -22,7 +22,7 @@ jobs:
       - uses: actions/upload-pages-artifact@v5
         with:
           path: docs/_build
-  pages: # Deploying fails until Pages is set up. See "Releasing" in docs/maintaining.md.
+  pages: # Deploying fails until Pages is set up. See docs/releasing.md.
     runs-on: ubuntu-24.04
     timeout-minutes: 5
     permissions:

@@ -1,4 +1,4 @@
-# Publishes to PyPI when a tag such as v0.1.0 is pushed. For the setup, see "Releasing" in docs/maintaining.md.
+# Publishes to PyPI when a tag such as v0.1.0 is pushed. For the setup, see docs/releasing.md.
 name: Release
 on:
   push:

@@ -214,7 +214,7 @@ class DDPGuard:
 
     def _run_hooks(self, parameters: Sequence[Tensor]) -> None:
         with torch.enable_grad():
-            output = _NoGradient.apply(*parameters)  # type: ignore[no-untyped-call]
+            output = _NoGradient.apply(*parameters)
         if self._ddp.find_unused_parameters:
             # DDP marked all the parameters as unused after the forward pass, so redo its search.
             self._ddp.reducer.prepare_for_backward([output])

@@ -125,7 +125,7 @@ class EvenBatches:
             warnings.warn(
                 f"fit: {difference}. To keep the ranks in sync and avoid a possible hang, {_HINT},"
                 " which drops the extra batches on ranks that have more."
-                f" {see_docs('howto/evaluation.md#uneven-batches')}",
+                f" {see_docs('howto/different_data.md#uneven-batches')}",
                 stacklevel=1,
             )
 

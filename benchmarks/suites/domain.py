@@ -64,7 +64,7 @@ def _measure() -> Cost:
     images = torch.randn(sizes.batch_size, 3, sizes.side, sizes.side).to(device())
     labels = torch.zeros(sizes.batch_size, dtype=torch.long, device=device())
     if on_gpus():  # Tensor cores need this format.
-        model.to(memory_format=torch.channels_last)  # type: ignore[call-overload]
+        model.to(memory_format=torch.channels_last)
         images = images.contiguous(memory_format=torch.channels_last)
 
     exchange = Exchange(Ring, RawDDPAdapter())

@@ -161,8 +161,8 @@ def make_exchanges(topology: Ring | Mesh) -> dict[str, Exchange]:
     """Return an Exchange for each "ours" column, each on a separate process group."""
     if on_gpus():
         return {
-            OURS: Exchange(topology, RawDDPAdapter(dist.new_group())),
-            UNVERIFIED: Exchange(topology, RawDDPAdapter(dist.new_group()), verify=False),
+            OURS: Exchange(topology, RawDDPAdapter(_new_group())),
+            UNVERIFIED: Exchange(topology, RawDDPAdapter(_new_group()), verify=False),
         }
     return {name: Exchange(topology, RawDDPAdapter(make_group(name))) for name in TRANSPORTS}
 
@@ -170,7 +170,7 @@ def make_exchanges(topology: Ring | Mesh) -> dict[str, Exchange]:
 def make_group(transport: str) -> dist.ProcessGroup:
     """Create a group of all ranks that uses the given transport from ``TRANSPORTS``."""
     os.environ["COLLECTIVES_SAME_NODE"] = TRANSPORTS[transport]
-    group: dist.ProcessGroup = dist.new_group()
+    group = _new_group()
     functional.all_reduce(torch.zeros(1), group=group)  # The first call locks in the transport.
     return group
 
@@ -343,3 +343,9 @@ if __name__ == "__main__":  # Each rank starts here when launched by mpirun.
         serialized = json.dumps(measure_ring())
         if dist.get_rank() == 0:
             Path(sys.argv[1]).write_text(serialized)
+
+
+def _new_group() -> dist.ProcessGroup:
+    group = dist.new_group()
+    assert isinstance(group, dist.ProcessGroup)  # Every rank is a member.
+    return group

@@ -269,6 +269,7 @@ def measure_on_rank(name: str) -> Footprints:
     gc.freeze()  # Otherwise, garbage collection would trigger copy-on-write in much of this fork.
     torch.manual_seed(dist.get_rank())
     group = dist.new_group()  # Keep PyTorch's calls from reusing connections that ours opened.
+    assert isinstance(group, dist.ProcessGroup)
     steps = [COLLECTIVES[name].prepare(group, number) for number in range(3)]
     ours = measure([step.ours for step in steps])
     by_hand = measure([step.by_hand for step in steps])

@@ -61,6 +61,7 @@ class AllToAll:
 
     def wait(self) -> Tensor:
         """Return the chunks from all ranks."""
+        assert self._work is not None
         self._work.wait()
         return self._received
 

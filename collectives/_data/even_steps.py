@@ -229,7 +229,7 @@ class _EvenSteps:
             if was_exhausted and is_mid_epoch:
                 return iter(())  # Don't let the loader start its next epoch before the other ranks.
         try:
-            return iter(loader)
+            return iter(loader)  # type: ignore[no-any-return]
         except StopIteration:
             if was_exhausted is None:
                 raise

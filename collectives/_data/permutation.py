@@ -51,4 +51,4 @@ class Permutation:
         for low_table, high_table in zip(self._low_tables, self._high_tables, strict=True):
             low ^= low_table[high]
             high ^= high_table[low]
-        return high << self._low_bits | low
+        return high << self._low_bits | low  # type: ignore[no-any-return]

@@ -11,7 +11,7 @@ import time
 from typing import TYPE_CHECKING, Any
 
 import torch.distributed as dist
-from torch.distributed import PrefixStore
+from torch.distributed import PrefixStore  # type: ignore[attr-defined]  # not in __all__
 
 from .._protocol import records
 from .._protocol.description import digest, format_ranks
@@ -24,7 +24,7 @@ from .store_health import StoreHealth, default_store_health
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from torch.distributed import ProcessGroup, Store
+    from torch.distributed import ProcessGroup, Store  # type: ignore[attr-defined]
 
     from ..errors import MalformedRecord
 
@@ -107,7 +107,7 @@ class CheckedStore:
         """Set multiple keys in a single request."""
         values = [records.encode(record) for record in records_by_key.values()]
         with self.health.track_requests():
-            self.raw.multi_set(list(records_by_key), values)
+            self.raw.multi_set(list(records_by_key), values)  # type: ignore[attr-defined]
 
     def delete(self, key: str) -> None:
         """Remove a key, if it's set."""

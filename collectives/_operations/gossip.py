@@ -265,7 +265,7 @@ def _check_not_averaged(self: ExchangeBase, params: _Params, groups: _Groups) ->
                     f"DDP averages the gradient of {name}, so this parameter is already the same"
                     " on all ranks",
                     "Call independent_replicas, so that each rank trains its own model."
-                    f" {see_docs('howto/per_rank_weights.md#independent-replicas')}",
+                    f" {see_docs('howto/gossip.md#independent-replicas')}",
                 )
 
 

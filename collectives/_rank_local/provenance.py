@@ -41,7 +41,7 @@ class ShardEntry(Tensor):
             " because the shards' tensors have the same names. Save and load it with the Trainer,"
             " Fabric or model.rank_local_parameters instead. If each rank uses its own key or"
             f" directory, remove the state dict's {SHARD_KEY_PREFIX}* entry."
-            f" {see_docs('howto/per_rank_weights.md#a-shards-state-dict')}"
+            f" {see_docs('howto/checkpoints.md#a-shards-state-dict')}"
         )
 
     __create_chunk_list__ = __create_write_items__  # Called when loading.

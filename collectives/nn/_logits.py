@@ -198,7 +198,7 @@ def softmax_sums(logits: Logits, num_columns: int) -> SoftmaxSums:
     with without_autocast(logits.rows):
         if _is_transformed():
             return _sum_softmax(logits, num_columns)[0]
-        return SoftmaxSums(*_Softmax.apply(logits.rows, logits.columns, logits, num_columns))  # type: ignore[no-untyped-call]
+        return SoftmaxSums(*_Softmax.apply(logits.rows, logits.columns, logits, num_columns))
 
 
 def _sum_softmax(logits: Logits, num_columns: int) -> tuple[SoftmaxSums, Tensors]:
@@ -328,7 +328,7 @@ def sigmoid_loss(logits: Logits, bias: Tensor) -> Tensor:
     with without_autocast(logits.rows):
         if _is_transformed():
             return _sum_sigmoid(logits, bias)[0]
-        total: Tensor = _Sigmoid.apply(logits.rows, logits.columns, logits, bias)  # type: ignore[no-untyped-call]
+        total: Tensor = _Sigmoid.apply(logits.rows, logits.columns, logits, bias)
         return total
 
 

@@ -258,7 +258,7 @@ class FiniteDifferences:
 
 def gather(value: object) -> list[Any]:
     """Gather a value from every rank."""
-    values = [None] * dist.get_world_size()
+    values: list[Any] = [None] * dist.get_world_size()
     dist.all_gather_object(values, value)
     return values
 

@@ -53,7 +53,7 @@ MODULES_WITHOUT_BARE_NAMES = ("collectives.compat.", "collectives.functional.")
 # all_gather.
 PAGES_WITHOUT_BARE_NAMES = {"alternatives", "howto/porting"}
 # On these pages, a call like gather(tree, dst) always refers to one of our operations.
-PAGES_OF_OPERATIONS = {"operations", "reference/operations"}
+PAGES_OF_OPERATIONS = {"operations"}
 
 
 def find_entry(code: str, entries: Collection[str], page: str) -> str | None:

@@ -36,7 +36,7 @@ LIMITS = {
     "siglip": Limit(kernels=26, nccl_calls=2),
     "clip": Limit(kernels=58, nccl_calls=4),
     "clip_64": Limit(kernels=57, nccl_calls=5),
-    # context_parallel has host syncs, which docs/limits.md describes.
+    # context_parallel has host syncs, which docs/gpus.md describes.
     "llama": Limit(kernels=686, nccl_calls=52, syncs=3),
     "resnet": Limit(kernels=608, nccl_calls=95),
 }

@@ -19,6 +19,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from lightning.fabric import Fabric
+from lightning.fabric.strategies import ModelParallelStrategy as FabricModelParallel
 from lightning.pytorch import callbacks
 from lightning.pytorch.cli import LightningCLI
 from lightning.pytorch.loggers import Logger
@@ -39,13 +40,6 @@ from adapters.lightning import LightningAdapter
 from collectives import Exchange, Ring, even_steps
 from tests.support.lightning_runners import GroupEnvironment
 from tests.support.recipe import full_weights
-from tests.support.releases import (
-    HAS_MODEL_PARALLEL,
-    HAS_WEIGHT_AVERAGING,
-    FabricModelParallel,
-    if_accepted,
-    needs_model_parallel,
-)
 
 # Lightning warns about worker counts, existing checkpoint folders and mid-epoch resumption, and its
 # CLI uses deprecated jsonargparse API.
@@ -117,11 +111,7 @@ class Model(pl.LightningModule):
         self.events: list[object] = []
 
     def configure_model(self) -> None:
-        if (
-            HAS_MODEL_PARALLEL
-            and self.device_mesh is not None
-            and not hasattr(self.encoder, "unshard")
-        ):
+        if self.device_mesh is not None and not hasattr(self.encoder, "unshard"):
             for layer in (self.encoder, self.head):
                 fully_shard(
                     layer, mesh=self.device_mesh["data_parallel"], reshard_after_forward=True
@@ -300,8 +290,7 @@ def weight_averaging(run: Run) -> None:
         with pytest.raises(AssertionError, match="FSDP does not support deepcopy"):
             run.fit(run.model(), callbacks=[callbacks.EMAWeightAveraging()])
         return
-    if HAS_WEIGHT_AVERAGING:
-        run.fit(run.model(), callbacks=[callbacks.EMAWeightAveraging(decay=0.5)])
+    run.fit(run.model(), callbacks=[callbacks.EMAWeightAveraging(decay=0.5)])
     run.fit(run.model(), callbacks=[callbacks.StochasticWeightAveraging(0.05, 1)])
 
 
@@ -328,7 +317,7 @@ def lightning_cli(run: Run) -> None:
 def interrupt_and_resume(run: Run, interrupt: Callable[[], object]) -> None:
     model = run.model()
     trigger = callbacks.LambdaCallback(on_train_batch_end=lambda *_: interrupt())
-    saves = if_accepted(callbacks.ModelCheckpoint, save_on_exception=True)
+    saves = {"save_on_exception": True}
     savers = [
         callbacks.OnExceptionCheckpoint(run.folder),
         callbacks.ModelCheckpoint(run.folder, **saves),
@@ -374,7 +363,7 @@ def compare(scenarios: list[Any], strategy: str, folder: Path) -> None:
     for scenario in scenarios:
         runs = [Run(strategy, folder / f"{scenario.__name__}-{x}", x) for x in (False, True)]
         for run in runs:
-            pl.seed_everything(0, **if_accepted(pl.seed_everything, verbose=False))
+            pl.seed_everything(0, verbose=False)
             scenario(run)
         assert runs[1].events == runs[0].events, scenario.__name__
 
@@ -387,13 +376,12 @@ def test_trainer_is_unaffected_under_ddp(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.ranks(3, timeout=200)
-@needs_model_parallel
 def test_trainer_is_unaffected_under_fsdp2(tmp_path: Path) -> None:
     compare([lr_find, sigterm], "fsdp2", tmp_path)
 
 
 @pytest.mark.matrix
-@pytest.mark.parametrize("strategy", ["ddp", pytest.param("fsdp2", marks=needs_model_parallel)])
+@pytest.mark.parametrize("strategy", ["ddp", "fsdp2"])
 @pytest.mark.ranks(2, 3, timeout=280)
 def test_trainer_is_unaffected_in_all_scenarios(strategy: str, tmp_path: Path) -> None:
     compare(SCENARIOS, strategy, tmp_path)
@@ -414,9 +402,8 @@ def test_fabric_setup_dataloaders_is_unaffected(world_size: int) -> None:
         return [sized and len(loader), *(batch.tolist() for _ in range(2) for batch in loader)]
 
     strategies: list[Any] = ["ddp"]
-    if HAS_MODEL_PARALLEL:
-        fsdp2 = FabricModelParallel(lambda module, _: module, world_size, 1)
-        strategies.append(fsdp2)
+    fsdp2 = FabricModelParallel(lambda module, _: module, world_size, 1)
+    strategies.append(fsdp2)
     for strategy in strategies:
         fabric = Fabric(
             accelerator="cpu", devices=world_size, strategy=strategy, plugins=GroupEnvironment()

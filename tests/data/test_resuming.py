@@ -25,7 +25,6 @@ from adapters.lightning import LightningAdapter, RankLocalStrategy
 from collectives import Exchange, Ring, global_batch_sampler
 from collectives.errors import CheckpointError, ContextError
 from tests.support.docs import ROOT, table
-from tests.support.releases import needs_exact_resume
 from tests.support.resume_job import (
     RUNTIMES,
     Job,
@@ -43,7 +42,7 @@ from tests.support.resume_job import (
 )
 from tests.support.systems import needs_fork
 
-pytestmark = [needs_exact_resume, pytest.mark.filterwarnings("ignore::UserWarning")]
+pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 
 JOBS = {
     "mid-epoch": Job(),

@@ -21,7 +21,6 @@ from collectives.parallel.consistency import check_same_sample
 from collectives.testing import simulate
 from tests.support.docs import advises
 from tests.support.lightning_runners import GroupEnvironment
-from tests.support.releases import needs_model_parallel
 
 
 @pytest.mark.parametrize(
@@ -105,7 +104,6 @@ def test_sampler_rejects_a_subgroup_and_its_fixes_work(rank: int, world_size: in
 
 @pytest.mark.filterwarnings("ignore::UserWarning")  # Lightning advises on workers.
 @pytest.mark.ranks(4)
-@needs_model_parallel
 def test_sampler_rejects_one_axis_of_the_mesh_of_a_trainer(rank: int) -> None:
     class Module(LightningModule):
         def configure_model(self) -> None:

@@ -45,7 +45,7 @@ def library_source() -> str:
 
 def test_common_errors_quotes_real_messages() -> None:
     page = sections("docs/errors.md")
-    del page["reading-an-error"]
+    del page["reading-an-error"], page["errors-from-pytorch"]
     entries = page.pop("other-messages").split("\n- ")[1:]
     quoted = [text for entry in entries for text in QUOTED.findall(entry.split(": ")[0])]
     for section in page.values():
@@ -60,7 +60,7 @@ def test_every_pointer_leads_to_a_section() -> None:
     pointers = set(re.findall(r"""see_docs\(["'](.*?)#(.*?)["']\)""", source))
     assert [(page, name) for page, name in pointers if name not in sections(f"docs/{page}")] == []
     unused = set(sections("docs/errors.md")) - {name for _, name in pointers}
-    assert unused == {"reading-an-error", "other-messages"}
+    assert unused == {"reading-an-error", "errors-from-pytorch", "other-messages"}
     # Only see_docs may build a pointer, and only from a literal that this test can read.
     assert re.findall(r"(?<!`)docs/\S*", source) == ['docs/{target}."']
     assert re.findall(r"""see_docs\((?!["'][\w/]+\.md#)\w*""", source) == ["see_docs(target"]
@@ -86,6 +86,6 @@ def test_picture_of_the_layers_matches_the_contract() -> None:
 
 
 def test_all_registered_operators_are_listed() -> None:
-    page = (ROOT / "docs/maintaining.md").read_text("utf-8")
+    page = (ROOT / "docs/process_changes.md").read_text("utf-8")
     listed = set(re.findall(r"`(collectives::\w+)`", page))
     assert listed == {f"collectives::{name}" for name in torch.ops.collectives}

@@ -27,7 +27,6 @@ from examples.embeddings import LOGIT_SCALE, Batch, Retriever, Sample
 from tests.support import accelerator
 from tests.support.docs import ROOT, run_command
 from tests.support.lightning_runners import GroupEnvironment
-from tests.support.releases import needs_exact_resume
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")  # Lightning's configuration hints.
 
@@ -100,7 +99,6 @@ def train_single_process(model: Retriever, num_epochs: int) -> list[float]:
 
 
 @pytest.mark.slow
-@needs_exact_resume
 def test_documented_commands_match_an_uninterrupted_process(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -10,7 +10,7 @@ import pytest
 import collectives
 from tests.support.docs import ROOT
 
-rewrite_links = runpy.run_path(str(ROOT / ".ci/pypi_readme.py"))["rewrite_links"]
+rewrite_links = runpy.run_path(str(ROOT / ".ci/build_hooks.py"))["rewrite_links"]
 REPOSITORY = "https://example.com/project"
 # The target of a Markdown link or image, of a link definition, or of an HTML element.
 TARGET = re.compile(r'(?:\]\(|^\[.+\]: |\b(?:src|srcset|href)=")([^\s)"]+)', re.MULTILINE)

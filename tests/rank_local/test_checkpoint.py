@@ -60,12 +60,6 @@ from tests.support.rank_local_jobs import (
     make_trainer,
     random,
 )
-from tests.support.releases import (
-    HAS_WEIGHT_AVERAGING,
-    if_accepted,
-    needs_save_on_exception,
-    needs_trusted_checkpoints,
-)
 from tests.support.systems import needs_linux
 
 pytestmark = pytest.mark.filterwarnings("ignore:::lightning")
@@ -113,7 +107,7 @@ def on_each_layout(rank: int, folder: Path, train: Callable[..., None]) -> None:
 def test_trainer_moves_between_layouts(kind: str, rank: int, tmp_path: Path) -> None:
     def train(layout: tuple[int, int], epoch: int) -> None:
         saver = callbacks.ModelCheckpoint(tmp_path / "run", "{epoch}", save_top_k=-1)
-        hooks = [callbacks.EMAWeightAveraging(decay=0.5)] if HAS_WEIGHT_AVERAGING else []
+        hooks = [callbacks.EMAWeightAveraging(decay=0.5)]
         trainer = make_trainer(
             callbacks=[*hooks, saver],
             enable_checkpointing=True,
@@ -131,10 +125,10 @@ def test_trainer_moves_between_layouts(kind: str, rank: int, tmp_path: Path) -> 
 
     on_each_layout(rank, tmp_path, train)
     path = tmp_path / "run/epoch=2.ckpt"
-    options = if_accepted(Mixture.load_from_checkpoint, weights_only=True)
+    options = {"weights_only": True}
     loaded = Mixture.load_from_checkpoint(path, **options)
     model, _, average = in_single_process(kind, 3)
-    assert_same(loaded.state_dict(), average if HAS_WEIGHT_AVERAGING else model.state_dict())
+    assert_same(loaded.state_dict(), average)
     assert loaded.hparams["experts"] == 5
 
 
@@ -748,7 +742,6 @@ def check_exception(rank: int, size: int, folder: Path, **options: Any) -> None:
 
 @pytest.mark.slow
 @pytest.mark.ranks(2, 3, timeout=120)
-@needs_save_on_exception
 def test_all_shards_are_saved_when_one_rank_raises(
     rank: int, world_size: int, tmp_path: Path
 ) -> None:
@@ -758,7 +751,6 @@ def test_all_shards_are_saved_when_one_rank_raises(
 @pytest.mark.slow
 @accelerator.ranks(2)
 @pytest.mark.filterwarnings("ignore::UserWarning")
-@needs_save_on_exception
 def test_all_shards_are_saved_when_one_accelerator_rank_raises(rank: int, tmp_path: Path) -> None:
     check_exception(rank, 2, tmp_path, accelerator="gpu")
 
@@ -972,7 +964,6 @@ def test_only_a_trusted_file_may_hold_more_than_weights(tmp_path: Path) -> None:
         read_checkpoint(path)
 
 
-@needs_trusted_checkpoints
 @pytest.mark.ranks(1)
 def test_trainer_passes_on_the_options_of_saving_and_loading(tmp_path: Path) -> None:
     plugin = mock.Mock(CheckpointIO, wraps=TorchCheckpointIO())

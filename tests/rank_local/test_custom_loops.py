@@ -12,6 +12,7 @@ import torch
 import torch.distributed as dist
 from lightning.fabric import Fabric
 from lightning.fabric.plugins import MixedPrecision
+from lightning.fabric.strategies import ModelParallelStrategy as FabricModelParallel
 from torch import Tensor, nn
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 from torch.distributed.fsdp import fully_shard
@@ -54,7 +55,6 @@ from tests.support.rank_local_jobs import (
     make_fabric,
     random,
 )
-from tests.support.releases import FabricModelParallel, needs_model_parallel
 
 pytestmark = pytest.mark.filterwarnings("ignore:::lightning", "ignore:::lightning_fabric")
 
@@ -230,7 +230,6 @@ def test_rejections_under_fabric(rank: int) -> None:
         model.exchange.gossip_(fabric.setup(model))
 
 
-@needs_model_parallel
 @pytest.mark.ranks(2)
 def test_model_parallel_strategy_is_rejected_under_fabric() -> None:
     other = make_runtime("Fabric", strategy=FabricModelParallel(lambda module, _: module))

@@ -12,6 +12,7 @@ import lightning.pytorch as pl
 import pytest
 import torch
 from lightning.pytorch import callbacks, strategies
+from lightning.pytorch.plugins import MixedPrecision
 from lightning.pytorch.tuner.tuning import Tuner
 from torch import Tensor, nn
 
@@ -52,12 +53,6 @@ from tests.support.rank_local_jobs import (
     linear,
     loader,
     make_trainer,
-)
-from tests.support.releases import (
-    MixedPrecision,
-    needs_model_parallel,
-    needs_trusted_checkpoints,
-    needs_weight_averaging,
 )
 
 pytestmark = pytest.mark.filterwarnings("ignore:::lightning", "ignore:::pytorch_lightning")
@@ -172,7 +167,6 @@ def test_replicas_of_two_ranks_each(rank: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.ranks(2, timeout=100)
-@needs_weight_averaging
 def test_weight_averaging_survives_a_checkpoint(rank: int, tmp_path: Path) -> None:
     job = JOBS["classes"]
     path = tmp_path / "ema.ckpt"
@@ -214,9 +208,7 @@ AVERAGERS: dict[str, Callable[[], Any]] = {
 }
 
 
-each_averager = pytest.mark.parametrize(
-    "averager", [pytest.param("ema", marks=needs_weight_averaging), "swa"]
-)
+each_averager = pytest.mark.parametrize("averager", ["ema", "swa"])
 
 
 @pytest.mark.slow
@@ -233,7 +225,6 @@ def test_weight_averaging_rejects_rank_local_parameters_that_are_built_in_setup(
 @pytest.mark.slow
 @each_averager
 @pytest.mark.ranks(2, timeout=200)
-@needs_trusted_checkpoints
 def test_averages_of_the_shards_are_resumed(rank: int, tmp_path: Path, averager: str) -> None:
     def fit(epochs: int, **options: Any) -> dict[str, Tensor]:
         module = Module(JOBS["classes"], shard=(rank, 2))
@@ -250,7 +241,6 @@ def test_averages_of_the_shards_are_resumed(rank: int, tmp_path: Path, averager:
 
 @pytest.mark.slow
 @pytest.mark.ranks(4, timeout=100)
-@needs_weight_averaging
 def test_average_on_a_mesh_in_bf16_with_clipping_and_a_resume(rank: int, tmp_path: Path) -> None:
     def fit(hooks: list[Any], epochs: int, **options: Any) -> Module:
         module = Module(FloatExperts(), shard=(rank, 4))
@@ -276,7 +266,6 @@ class WrapsLate(Module):
 
 @pytest.mark.slow
 @pytest.mark.ranks(1)
-@needs_weight_averaging
 def test_average_survives_the_renaming_of_tensors() -> None:
     plain = Module(EXPERTS, shard=(0, 1))
     wrapped = WrapsLate(EXPERTS, shard=(0, 1))
@@ -287,7 +276,6 @@ def test_average_survives_the_renaming_of_tensors() -> None:
 
 @pytest.mark.slow
 @pytest.mark.ranks(1, backend=None, timeout=200)
-@needs_weight_averaging
 def test_average_of_a_second_forked_fit_saves_its_own_weights(tmp_path: Path) -> None:
     def make(**options: Any) -> pl.Trainer:
         return pl.Trainer(
@@ -695,7 +683,6 @@ def test_rejections(rank: int) -> None:
 
 
 @pytest.mark.slow
-@needs_model_parallel
 @pytest.mark.ranks(2)
 def test_model_parallel_strategy_is_rejected(rank: int) -> None:
     strategy = strategies.ModelParallelStrategy(data_parallel_size=2, tensor_parallel_size=1)

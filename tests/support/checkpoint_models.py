@@ -22,9 +22,6 @@ from tests.support.rank_local_jobs import (
     linear,
     random,
 )
-from tests.support.releases import (
-    LOADS_BEFORE_CONFIGURE_MODEL,
-)
 
 ROWS = random(0, 24, 3)
 WEIGHTS = random(1, 5, 3, 3)  # Five experts do not divide evenly among two or three ranks.
@@ -69,10 +66,6 @@ class Mixture(pl.LightningModule):
             num_shards = self.exchange.topology.shape[1]
             self.experts = build_experts(self.kind, self.exchange.rank % num_shards, num_shards)
             self.head = linear(1)
-
-    def on_load_checkpoint(self, _checkpoint: object) -> None:
-        if LOADS_BEFORE_CONFIGURE_MODEL:
-            self.configure_model()
 
     def training_step(self, x: Tensor) -> Tensor:
         return mixture_loss(self, x)

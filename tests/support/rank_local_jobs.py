@@ -30,7 +30,6 @@ from collectives import (
 from collectives._operations.pytrees.flatten import is_shard_key, without_shard_entries
 from tests.support.docs import ROOT
 from tests.support.lightning_runners import make_runtime
-from tests.support.releases import LOADS_BEFORE_CONFIGURE_MODEL, if_accepted
 
 CLIP = 0.02
 ACCUMULATE = 2
@@ -328,10 +327,6 @@ class _Hooks:
         if not list(self.children()):
             self.job.build(self, self.global_rank, self.trainer.world_size)
 
-    def on_load_checkpoint(self: Any, _checkpoint: object) -> None:
-        if LOADS_BEFORE_CONFIGURE_MODEL and self._trainer is not None:
-            self.configure_model()
-
     def training_step(self: Any, x: Tensor) -> Any:
         return self.job.loss(self, x, self.exchange)
 
@@ -421,9 +416,7 @@ def check_life_cycle(
 
     resumed = kind(job)
     trainer = make_trainer(max_epochs=2, **options)
-    trainer.fit(
-        resumed, loader(rank), ckpt_path=path, **if_accepted(trainer.fit, weights_only=True)
-    )
+    trainer.fit(resumed, loader(rank), ckpt_path=path, weights_only=True)
     expected = clipped_reference(job, size).fit(2)
     assert_same(resumed.state_dict(), expected.state(rank))
     trainer.test(resumed, loader(rank))

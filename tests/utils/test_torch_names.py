@@ -66,8 +66,7 @@ def test_the_node_of_a_leaf() -> None:
         "_engine.autograd.join:is_constant",
         "_engine.skipped_backward:_Watch._find_leaves",
     )
-    if torch.__version__ >= "2.10":
-        check("grad_dtype", dir(x), "_engine.autograd.none_grads:_fill_none_grad")
+    check("grad_dtype", dir(x), "_engine.autograd.none_grads:_fill_none_grad")
 
 
 @pytest.mark.usefixtures("world")

@@ -116,7 +116,7 @@ def _start_recorded(
         request = async_request.start(call, tensors, fill=fill, bits=grad_flags.bits)
     started = _StartedExchange(call, grad_flags, request, tensors)
     inputs = prepare_inputs(communicator, tensors) if call.is_chained else tensors
-    start_output = _Start.apply(started, *inputs)  # type: ignore[no-untyped-call]
+    start_output = _Start.apply(started, *inputs)
     # If the exchange starts inside an activation checkpoint, all ranks have to start it again
     # during recomputation, even if they wait for it outside the checkpoint.
     record_no_grad_exchange(call.endpoint, call.device)

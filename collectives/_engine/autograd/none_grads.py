@@ -190,7 +190,7 @@ def replace_placeholders(
     has_graph = any(x.requires_grad for x in placeholders)
     if not has_graph or transforms_active() or forward_ad_active():
         return tensors
-    return list(Replace.apply(tensors, *placeholders))  # type: ignore[no-untyped-call]
+    return list(Replace.apply(tensors, *placeholders))
 
 
 class Replace(torch.autograd.Function):

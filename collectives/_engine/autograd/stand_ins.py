@@ -23,7 +23,7 @@ _HOOK = "collectives.stand_ins"
 
 def make_stand_in(gradient: Tensor) -> Tensor:
     """Return a stand-in through which the next backward pass reaches ``gradient``'s graph."""
-    (zeros,) = Replace.apply([torch.zeros_like(gradient)], gradient)  # type: ignore[no-untyped-call]
+    (zeros,) = Replace.apply([torch.zeros_like(gradient)], gradient)
     return zeros  # type: ignore[no-any-return]
 
 

@@ -465,9 +465,7 @@ class _ReplicaAccelerator(_AcceleratorBase):  # type: ignore[misc]
         # processes. Skip accelerate's method, which would look for that sampler.
         if self.replicas.size == 1:
             return nullcontext()
-        context: AbstractContextManager[object]
-        context = super().join_uneven_inputs(joinables, even_batches)
-        return context
+        return super().join_uneven_inputs(joinables, even_batches)  # type: ignore[no-any-return]
 
     def check_trigger(self) -> bool:
         # If only one rank set the trigger, the other ranks in its replica still have to stop.

@@ -184,7 +184,7 @@ def apply_with_halos(
     # takes care of the corners.
     for halo in halos:
         received = _fetch(tile, exchange, halo)
-        tile = _Extend.apply(tile, exchange, halo, received)  # type: ignore[no-untyped-call]
+        tile = _Extend.apply(tile, exchange, halo, received)
         fetched.append((halo, received))
         if len(halo.pieces) > 1:  # A tile with a single piece doesn't need a copy.
             is_copied = True
@@ -298,7 +298,7 @@ class _Extend(torch.autograd.Function):
         _ = ctx.saved_tensors  # Triggers recomputation if we're inside an activation checkpoint.
         if grad is None:  # The loss doesn't depend on the tile on any rank.
             return None, None, None, None
-        grad_x = _Fold.apply(grad, ctx.exchange, ctx.halo, ctx.memory_format)  # type: ignore[no-untyped-call]
+        grad_x = _Fold.apply(grad, ctx.exchange, ctx.halo, ctx.memory_format)
         return grad_x, None, None, None
 
 
@@ -329,5 +329,5 @@ class _Fold(torch.autograd.Function):
         if grad is None:
             return None, None, None, None
         received = _fetch(grad, ctx.exchange, ctx.halo)
-        tile = _Extend.apply(grad, ctx.exchange, ctx.halo, received)  # type: ignore[no-untyped-call]
+        tile = _Extend.apply(grad, ctx.exchange, ctx.halo, received)
         return tile, None, None, None

@@ -264,7 +264,7 @@ def linear_map(
     x: Tensor, forward: Callable[[Tensor], Tensor], backward: Callable[[Tensor], Tensor]
 ) -> Tensor:
     """Return ``forward(x)`` with a custom ``backward``, which is itself differentiable."""
-    result: Tensor = _LinearMap.apply(x, forward, backward)  # type: ignore[no-untyped-call]
+    result: Tensor = _LinearMap.apply(x, forward, backward)
     return result
 
 

@@ -74,24 +74,13 @@ def observe(case: Case, call: Call, folder: Path) -> str:
     return ", ".join(sorted(set(reports) - {"Works"})) or "Works"
 
 
-def read_table(
-    page: str = "docs/alternatives.md", heading: str = "## When ranks don't match"
-) -> dict[str, dict[str, str]]:
+def read_table() -> dict[str, dict[str, str]]:
     """Return the text of the cells, by row and column."""
-    text = (ROOT / page).read_text(encoding="utf-8")
-    section = text.partition(heading)[2].partition("\n## ")[0]
+    text = (ROOT / "docs/alternatives.md").read_text(encoding="utf-8")
+    section = text.partition("## When ranks don't match")[2].partition("\n## ")[0]
     lines = [line for line in section.splitlines() if line.startswith("| ")]
     (_, *columns), *rows = ([cell.strip() for cell in line.split("|")[1:-1]] for line in lines)
     return {row: dict(zip(columns, cells, strict=True)) for row, *cells in rows}
-
-
-def test_readme_table_is_an_excerpt() -> None:
-    excerpt = read_table("README.md", "## How it compares")
-    assert len(excerpt) == 4
-    for row, cells in excerpt.items():
-        full = read_table()[row]
-        full["This library's `all_gather`"] = full["This library"].partition(";")[0]
-        assert cells.items() <= full.items()
 
 
 def test_every_cell_has_a_test() -> None:

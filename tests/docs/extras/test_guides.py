@@ -16,10 +16,8 @@ from tests.support.rank_local_jobs import make_trainer
 # Each of these starts several jobs, or a job of many ranks.
 SLOW_PAGES = [
     "docs/howto/gradcheck.md",
-    "docs/howto/lightning.md",
-    "docs/howto/mesh.md",
     "docs/howto/per_rank_weights.md",
-    "docs/howto/send_recv.md",
+    "docs/howto/pipelines.md",
 ]
 
 

@@ -19,9 +19,8 @@ from collectives.nn import global_mean
 from examples import resume
 from tests.support import docs
 from tests.support.lightning_runners import make_runtime
-from tests.support.releases import needs_exact_resume
 
-pytestmark = [needs_exact_resume, pytest.mark.filterwarnings("ignore::UserWarning")]
+pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 
 PAGE = "docs/howto/resuming.md"
 DATASET = torch.linspace(-1, 1, 55)[:, None]

@@ -187,7 +187,6 @@ def test_exchange_without_gradients_in_a_joined_first_pass_has_some_in_the_secon
     assert simulate(2, program) == [2, 3]
 
 
-@pytest.mark.skipif(torch.__version__ < "2.10", reason="torch cannot tell that a graph is freed.")
 def test_sending_the_loss_of_the_previous_step_causes_no_warning() -> None:
     def program(adapter: Adapter) -> Tensor | None:
         exchange = Exchange(Ring, adapter)

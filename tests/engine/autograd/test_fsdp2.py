@@ -31,7 +31,6 @@ from collectives._utils import torch_internals
 from collectives.errors import ExchangeMismatch, MalformedRecord, PeerLost
 from tests.support import accelerator
 from tests.support.lightning_runners import GroupEnvironment
-from tests.support.releases import needs_model_parallel
 
 
 @pytest.fixture(autouse=True)
@@ -191,7 +190,6 @@ def test_a_collective_along_an_axis(rank: int) -> None:
 
 @pytest.mark.filterwarnings("ignore::UserWarning")  # Lightning comments on the data loader.
 @pytest.mark.ranks(2, timeout=100)
-@needs_model_parallel
 def test_lightning_needs_no_join(rank: int) -> None:
     class Module(pl.LightningModule):
         def configure_model(self) -> None:

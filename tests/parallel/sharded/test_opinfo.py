@@ -15,9 +15,6 @@ from tests.support.sweeps import BACKWARDS, Call, Results, Sharding, in_own_proc
 
 RAISES = {"resize_", "resize_as_"}  # These raise if the shape changes.
 UNINITIALIZED = {"empty_like", "new_empty", "new_empty_strided"}
-# With torch 2.8's sample, flipping the last bit of the inputs changes a second derivative by more
-# than the tolerance, even in a single process.
-ILL_CONDITIONED = {"linalg.householder_product"} if torch.__version__ < "2.9" else set()
 # For elementwise dropout, each rank samples its shard's mask independently.
 WITHOUT_DROPOUT: dict[str, dict[str, Any]] = {
     "nn.functional.dropout": {"training": False},
@@ -54,8 +51,6 @@ def operations(step: int = 1) -> Iterator[tuple[str, list[Call]]]:
     from torch.testing._internal.common_methods_invocations import op_db
 
     for op in op_db[::step]:
-        if op.full_name in ILL_CONDITIONED:
-            continue
         yield op.full_name, list(calls_of(op))
 
 

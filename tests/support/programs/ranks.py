@@ -75,8 +75,7 @@ class _OneRank(nn.Module):
                     losses.pop(0).backward()
                 self.update(f"step {index}", accumulates=step.accumulates)
             if step.logs_loss:
-                # torch 2.9 can't always detect that a graph has been freed.
-                self.ring.all_reduce(loss.detach() if torch.__version__ < "2.10" else loss).item()
+                self.ring.all_reduce(loss).item()
             if step.is_marked:
                 self.ring.mark_step(index)
         self.ring.mark_step()

@@ -73,7 +73,7 @@ def _batch_norm(
 
     if training and _fits_fused_kernels(x, per_channel_arguments, eps):
         running = RunningStatistics(running_mean, running_var, momentum)
-        y = _FusedBatchNorm.apply(local, weight, bias, layout, running, eps)  # type: ignore[no-untyped-call]
+        y = _FusedBatchNorm.apply(local, weight, bias, layout, running, eps)
     elif training:
         parameters = _NormOptions(weight, bias, eps)
         y, mean, var = _normalize(local, layout, parameters)
@@ -220,7 +220,7 @@ def _normalize(
         The normalized shard, the global mean and the global biased variance. The last two have
         shape ``(C,)``.
     """
-    local_mean, local_var, proxy = _Moments.apply(x)  # type: ignore[no-untyped-call]
+    local_mean, local_var, proxy = _Moments.apply(x)
     mean, var = _combine_moments(local_mean, local_var, layout, group_size)
 
     # We compute (x - center) * scale + shift, where center is the mean, rounded and detached. The
@@ -236,7 +236,7 @@ def _normalize(
     stacked = torch.stack([scale, shift])
     stacked = replicate(stacked, layout)
     scale, shift = stacked.to(proxy.dtype)
-    y = _Affine.apply(x, proxy, center, scale, shift)  # type: ignore[no-untyped-call]
+    y = _Affine.apply(x, proxy, center, scale, shift)
     return y, mean.detach(), var.detach()
 
 

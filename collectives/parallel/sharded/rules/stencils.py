@@ -81,7 +81,7 @@ def _per_dim(option: _Sizes, ndim: int) -> tuple[int, ...]:
     values = option if isinstance(option, (tuple, list)) else [option]
     if len(values) == 1:
         values = [values[0]] * ndim
-    return tuple(map(operator.index, values))
+    return tuple(map(operator.index, values))  # type: ignore[arg-type]
 
 
 @lru_cache(maxsize=1024)
