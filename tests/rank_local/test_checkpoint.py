@@ -125,9 +125,8 @@ def test_trainer_moves_between_layouts(kind: str, rank: int, tmp_path: Path) -> 
 
     on_each_layout(rank, tmp_path, train)
     path = tmp_path / "run/epoch=2.ckpt"
-    options = {"weights_only": True}
-    loaded = Mixture.load_from_checkpoint(path, **options)
-    model, _, average = in_single_process(kind, 3)
+    loaded = Mixture.load_from_checkpoint(path, weights_only=True)
+    _, _, average = in_single_process(kind, 3)
     assert_same(loaded.state_dict(), average)
     assert loaded.hparams["experts"] == 5
 
