@@ -80,7 +80,8 @@ def context_parallel[M: nn.Module](
             ``labels`` when the loss requires grad or the model is in training mode. The loss and
             its gradients are unchanged, but the returned ``logits`` have only a shape, and using
             their values raises an error. If the model needs the logits for anything other than
-            cross-entropy, the forward pass raises an error.
+            cross-entropy, the forward pass raises an error. If your subclass's label argument
+            isn't named ``labels``, the loss isn't fused and you get regular logits.
 
     Returns:
         ``model``.

@@ -35,7 +35,8 @@ def remove_parallelism[M: nn.Module](model: M) -> M:
     also need it before calling ``torch.jit.script``, exporting with ``strict=True``, or compiling
     with ``fullgraph=True``. Apart from those cases, you don't need it in a process that has no
     process group (e.g. after ``load_from_checkpoint``), where a converted model already runs
-    unsharded and can be exported.
+    unsharded and can be exported with ``torch.export.export`` or, in PyTorch versions that have it,
+    ``torch.jit.trace``.
 
     This function doesn't communicate, change any parameters or buffers, or remove DDP or FSDP.
 

@@ -65,7 +65,8 @@ def domain_parallel[M: nn.Module](
     up. This requires torch 2.14 or later.
 
     This function doesn't communicate, so you can call it before launching the ranks. Use
-    :func:`remove_parallelism` to undo it. Without a process group, the model runs unsharded.
+    :func:`remove_parallelism` to undo it. Without a process group, the model runs unsharded. If you
+    deep-copy or pickle the model, the copy is also converted, but a copy of a submodule isn't.
 
     Args:
         model: A model that takes inputs such as images of shape ``(N, C, H, W)``. The tensor
