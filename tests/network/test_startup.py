@@ -19,7 +19,7 @@ from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring
 from collectives._network import connection, rendezvous
 from collectives._network.exit_barrier import ExitBarrier
-from collectives._network.transports import address, intra_node, nics
+from collectives._network.transports import address, intra_node_setup, nics
 from collectives._network.transports.host import HostTransport
 from collectives._utils.reporting import MAX_WARNING_RANKS
 from collectives.errors import ExchangeTimeout, PeerLost
@@ -140,7 +140,7 @@ def test_gloo_may_identify_connections_by_rank(value: str, monkeypatch: pytest.M
 def test_sandbox_may_forbid_optional_system_calls(monkeypatch: pytest.MonkeyPatch) -> None:
     forbidden = mock.Mock(side_effect=PermissionError)
     monkeypatch.setattr(os, "sched_setscheduler", forbidden)
-    monkeypatch.setattr(intra_node, "_new_socket", forbidden)
+    monkeypatch.setattr(intra_node_setup, "_new_socket", forbidden)
     monkeypatch.setattr(nics, "list_addresses", lambda **_: [])
     check_all_gather()
 

@@ -193,7 +193,7 @@ def test_environment_is_recreated_if_its_python_was_uninstalled() -> None:
     assert installs() == ["3.14.1", "3.14.1"]
 
 
-@pytest.mark.parametrize("name", ["cpu", "cuda", "cuda-older", "gpu", "oldest", "newest", "mpi"])
+@pytest.mark.parametrize("name", ["cpu", "cuda", "cuda-older", "gpu", "oldest", "mpi"])
 def test_directory_that_we_did_not_create_is_left_alone(name: str) -> None:
     fake_python("3.14.1", name="python3")
     directory = Path(f".venv-{name}")

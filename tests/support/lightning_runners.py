@@ -32,7 +32,6 @@ from .recipe import (
     full_weights,
     run,
 )
-from .releases import if_accepted
 
 _Base: Any = ClusterEnvironment
 
@@ -197,7 +196,7 @@ def fabric_loop(fabric: Fabric, recipe: Recipe, **adapter: Any) -> dict[str, lis
         net = recipe.net(exchange)
         if recipe.kind == "gossip":
             independent_replicas(net, exchange)
-        model = fabric.setup_module(net, **if_accepted(fabric.setup_module, _reapply_compile=False))
+        model = fabric.setup_module(net, _reapply_compile=False)
         optimizers = [fabric.setup_optimizers(optimizer) for optimizer in recipe.optimizers(net)]
         state: dict[str, Any] = {"net": model, "optimizer": optimizers[0]}
         if recipe.resume is not None:

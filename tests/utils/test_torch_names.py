@@ -84,7 +84,7 @@ def test_the_prefix_of_a_compiled_module() -> None:
     check(
         "_orig_mod",
         [name.partition(".")[0] for name in compiled.state_dict()],
-        "_operations.neighborhood:_signature",
+        "_operations.gossip:_signature",
         "_rank_local.resharding",
         "_rank_local.selection:_NamesAndPatterns.__contains__",
         "_rank_local.selection:_ignore_in_ddp",

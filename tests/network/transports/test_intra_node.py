@@ -207,7 +207,7 @@ def test_killed_peer_is_detected_despite_a_surviving_child(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # On Ubuntu, a child may not read its parent, and the payloads would be left to gloo.
-    monkeypatch.setattr(intra_node, "_is_readable", lambda *_: True)
+    monkeypatch.setattr(intra_node_setup, "_is_readable", lambda *_: True)
     store, pids = FileStore(str(tmp_path / "store"), 2), FileStore(str(tmp_path / "pids"), 2)
     child = os.fork()
     if child == 0:
@@ -264,7 +264,7 @@ def test_payloads_use_gloo_if_remote_reads_are_denied(
 ) -> None:
     """Yama denies ``process_vm_readv`` between siblings. One denial must switch all ranks."""
     answers = iter([False])
-    monkeypatch.setattr(intra_node, "_is_readable", lambda *_: next(answers, True))
+    monkeypatch.setattr(intra_node_setup, "_is_readable", lambda *_: next(answers, True))
 
     def program(rank: int, host: IntraNodeTransport) -> None:
         large = Message(data(LARGE), (rank + 1) % size, receive=False)
