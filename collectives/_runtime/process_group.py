@@ -235,7 +235,12 @@ def _default_rank_and_size() -> tuple[int, int]:
 
 
 def _default_device(group: ProcessGroup | None) -> torch.device:
-    """Return the accelerator, without an index, if there is one and the group can use it."""
+    """Return the accelerator, without an index, if there is one and the group can use it.
+
+    With ``"cpu:gloo,cuda:nccl"``, an Exchange therefore treats the current GPU as this rank's
+    device, even if it only sends CPU tensors. On torch 2.14, NCCL then raises ``ncclInvalidUsage``
+    unless each rank has selected a different GPU. ``collectives.functional`` isn't affected.
+    """
     kind = accelerator_kind()
     if group is not None:
         is_cpu_only = dist.get_backend(group) in ("gloo", "cpu:gloo", "mpi")

@@ -156,6 +156,10 @@ class _GroupOwner(dict[int, int]):
     The contents are the same as the original entry's. ``destroy_process_group`` and
     ``_abort_process_group`` don't have hooks, but they both delete this entry, so we can clean up
     in ``__del__``.
+
+    This means that ``_abort_process_group`` aborts our groups after the user's. NCCL makes that
+    first abort wait for our kernels, so it hangs if an exchange is waiting for a dead rank.
+    ``group.abort()`` doesn't delete the entry, and we couldn't detect it without patching PyTorch.
     """
 
     def __init__(self, positions: Mapping[int, int]) -> None:
