@@ -56,6 +56,7 @@ def _plan_while_compiling(handle: str, operation: str, step: int | None) -> _Wei
 def plan_step(
     endpoint: Endpoint, operation: str, step: int | None, signature: Arguments = ()
 ) -> _WeightedPlan:
+    """Like :func:`plan_and_weights`, but never traced. Ranks also compare their ``signature``."""
     rank = endpoint.communicator.rank
     topology = endpoint.topology
     assert topology is not None  # Accessing the communicator above bound the endpoint.
@@ -180,6 +181,7 @@ def weighted_sum(weights: list[float], tensors: list[Tensor], dtype: torch.dtype
 
 
 def check_like(self: ExchangeBase, plan: Plan, like: Sequence[object] | None) -> None:
+    """Raise unless ``like`` is omitted or has one pytree per incoming edge."""
     if like is not None:
         check_count(self, plan, "like=", like, count=len(plan.receives), direction="incoming")
 
@@ -187,6 +189,7 @@ def check_like(self: ExchangeBase, plan: Plan, like: Sequence[object] | None) ->
 def check_count(
     self: ExchangeBase, plan: Plan, name: str, trees: Sequence[object], count: int, direction: str
 ) -> None:
+    """Raise unless ``trees`` is a list or tuple with one pytree per edge."""
     is_list = isinstance(trees, (list, tuple))
     actual = len(trees) if is_list else type(trees).__name__
     if actual != count:

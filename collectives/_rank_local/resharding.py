@@ -347,7 +347,7 @@ class Resharder:
 
 BY_SHARD_HINT = (
     "Resume on the same number of ranks that saved this checkpoint."
-    f" {see_docs('howto/checkpoints.md#resuming-on-a-different-number-of-ranks')}"
+    f" {see_docs('howto/checkpoints.md#loading-shards-on-a-different-number-of-ranks')}"
 )
 
 

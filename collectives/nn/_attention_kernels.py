@@ -392,8 +392,6 @@ def _sum_repeated_heads(grad: Tensor, heads: int) -> Tensor:
 
 
 CPU_FLASH = Kernel("flash attention for CPUs", _cpu_forward, _cpu_backward, upcast=True)
-if torch.__version__ < "2.9":  # This kernel accesses out-of-bounds memory with grouped heads.
-    CPU_FLASH = _repeating_heads(CPU_FLASH)
 FLASH = Kernel("flash attention", _flash_forward, _flash_backward)
 CUDNN = Kernel("cuDNN attention", _cudnn_forward, _cudnn_backward)
 EFFICIENT = _repeating_heads(

@@ -269,7 +269,7 @@ def test_abort_returns_although_a_peer_has_died(rank: int, subgroup: bool) -> No
     """Our groups have to be aborted too, because shutting them down would wait for rank 3.
 
     Only PyTorch's own collective is in flight. If one of our exchanges were, NCCL would make the
-    abort wait for it (see docs/gpus.md#experimental-process-group-apis).
+    abort wait for it (see docs/gpus.md#known-risks).
     """
     group = dist.new_group() if subgroup else None
     mesh = Exchange(Mesh((2, 2)), RawDDPAdapter(group), verify=False)

@@ -21,6 +21,7 @@ LABELS = torch.arange(3).repeat_interleave(4)  # Only SmoothAPLoss needs this or
 LEFT_OUT = {
     "BaseLossWrapper": "a base class without a loss",
     "BaseMetricLossFunction": "a base class without a loss",
+    "BaseProxyLoss": "a base class without a loss",
     "GenericPairLoss": "a base class without a loss",
 }
 NAMES = [
