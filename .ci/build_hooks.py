@@ -32,6 +32,7 @@ IN_WHEEL = {
     "collectives": "collectives",
     "adapters": "adapters",
 }
+EXAMPLE_SUFFIXES = (".py", ".yaml", ".ipynb")
 
 
 def rewrite_links(markdown: str, repository: str | None, tag: str) -> str:
@@ -88,14 +89,16 @@ class ManualHook(BuildHookInterface[BuilderConfig]):
         repository = self.metadata.core.urls.get("Repository")
         tag = f"v{self.metadata.version}"
         self._pages = tempfile.TemporaryDirectory()
-        for path in root.glob("docs/**/*.md"):
+        # force_include bypasses .gitignore, so leave out built docs and the examples' outputs.
+        for path in set(root.glob("docs/**/*.md")) - set(root.glob("docs/_build/**/*.md")):
             page = path.relative_to(root).as_posix()
             copy = Path(self._pages.name, page)
             copy.parent.mkdir(parents=True, exist_ok=True)
             text = rewrite_page(page, path.read_text(encoding="utf-8"), repository, tag)
             copy.write_text(text, encoding="utf-8")
             build_data["force_include"][str(copy)] = path_in_wheel(page)
-        for path in [*root.glob("docs/images/*"), *root.glob("examples/[!_]*.*")]:
+        examples = [x for x in root.glob("examples/[!_]*") if x.suffix in EXAMPLE_SUFFIXES]
+        for path in [*root.glob("docs/images/*"), *examples]:
             name = path.relative_to(root).as_posix()
             build_data["force_include"][str(path)] = path_in_wheel(name)
 

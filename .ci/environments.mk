@@ -66,7 +66,7 @@ install_cpu_torch = $(if $(CPU_TORCH),$(INSTALL) -q -c constraints.txt uv && \
 WITH_OWN_TORCH := .venv-oldest .venv-cuda .venv-cuda-older .venv-gpu
 $(WITH_OWN_TORCH:=/installed): %/installed: %/$(CREATED) pyproject.toml constraints.txt .ci/environments.mk
 	$(if $(filter .venv-oldest,$(@D)),$(call install_cpu_torch,$(filter torch==%,$(VERSIONS))))
-	grep -vE '^(torch|.*lightning.*)==' constraints.txt > $(@D)/constraints.txt
+	grep -vE '^(torch|.*lightning.*|pytorch-metric-learning)==' constraints.txt > $(@D)/constraints.txt
 	$(INSTALL) -c $(@D)/constraints.txt -e '.[dev]' $(VERSIONS)
 	touch $@
 

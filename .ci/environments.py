@@ -205,7 +205,6 @@ def main() -> None:
     for action in (creating, checking, installing):
         action.add_argument("directory", type=Path)
     for action in (creating, checking):
-        action.add_argument("--oldest", default=OLDEST)
         action.add_argument("--newest", default=NEWEST)
         action.add_argument("--variable", default="PYTHON", help="the variable that selects Python")
     creating.add_argument("python")
@@ -219,8 +218,8 @@ def main() -> None:
         with locked(options.directory):
             install(options.directory, options.arguments)
         return
-    hint = explain_variable(options.variable, options.oldest)
-    supported = Supported(options.oldest, options.newest, hint)
+    hint = explain_variable(options.variable, OLDEST)
+    supported = Supported(OLDEST, options.newest, hint)
     with locked(options.directory):
         if options.action == "check":
             check_version(python_in(options.directory), supported)

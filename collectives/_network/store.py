@@ -65,17 +65,27 @@ class CheckedStore:
         self.rank = rank
         self.size = size
         self.health = health or StoreHealth()
+        self._prefix = ""
+        self._written: set[str] = set()  # Shared with every scope, so it includes their prefixes.
 
     def scope(self, name: str) -> CheckedStore:
         """Return a view that puts ``name`` in front of every key."""
-        return CheckedStore(PrefixStore(name, self.raw), self.rank, self.size, self.health)
+        view = CheckedStore(PrefixStore(name, self.raw), self.rank, self.size, self.health)
+        view._prefix = f"{self._prefix}{name}/"
+        view._written = self._written
+        return view
 
     def leave(self) -> None:
-        """Stop using the keys. The last rank to leave deletes them all."""
-        if self.increment("left") < self.size:
+        """Stop using this scope. The last rank to leave deletes the keys that any rank wrote."""
+        # Each rank reports its own keys, because list_keys() would download the entire store.
+        own = [key for key in self._written.copy() if key.startswith(self._prefix)]
+        self.write(f"keys/{self.rank}", [key.removeprefix(self._prefix) for key in own])
+        if self.increment("ranks left") < self.size:
             return
-        with self.health.track_requests():
-            keys = self.raw.list_keys()
+        keys = {"ranks left"}
+        for rank in range(self.size):
+            keys.add(f"keys/{rank}")
+            keys.update(self.read(f"keys/{rank}", list[str]) or [])
         for key in keys:
             self.delete(key)
 
@@ -95,16 +105,19 @@ class CheckedStore:
 
     def write(self, key: str, record: object) -> None:
         """Set a key."""
+        self._written.add(self._prefix + key)
         with self.health.track_requests():
             self.raw.set(key, records.encode(record).decode())
 
     def write_if_unset(self, key: str, record: object) -> bytes:
         """Set a key, unless another rank already set it, and return its encoded value."""
+        self._written.add(self._prefix + key)
         with self.health.track_requests():
             return self.raw.compare_set(key, "", records.encode(record).decode())
 
     def write_all(self, records_by_key: Mapping[str, object]) -> None:
         """Set multiple keys in a single request."""
+        self._written.update(self._prefix + key for key in records_by_key)
         values = [records.encode(record) for record in records_by_key.values()]
         with self.health.track_requests():
             self.raw.multi_set(list(records_by_key), values)  # type: ignore[attr-defined]

@@ -43,6 +43,8 @@ def make_loss(name: str) -> Any:
         "descriptors_dim": WIDTH,
         "margin": 0.4,
         "Tn": 1.0,
+        "neg_temperature": 1.0,
+        "class_counts": [4, 4, 4],
         "loss": losses.ContrastiveLoss(),
         "losses": [losses.ContrastiveLoss(), losses.TripletMarginLoss()],
     }

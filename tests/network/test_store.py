@@ -41,4 +41,6 @@ def test_keys_are_deleted_with_a_subgroup(rank):
     dist.destroy_process_group(group)
     registry.release_destroyed()
     dist.barrier()
-    assert [key for key in default_store().list_keys() if run_id in key] == []
+    # As with any process group, the keys that gloo writes stay in the store.
+    keys = [key for key in default_store().list_keys() if "/gloo/" not in key]
+    assert [key for key in keys if run_id in key] == []

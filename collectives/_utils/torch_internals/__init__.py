@@ -26,6 +26,7 @@ from typing import TYPE_CHECKING, Any, Literal, cast
 
 import torch
 import torch.distributed as dist
+import torch.utils.checkpoint
 from torch._subclasses import fake_tensor
 from torch.autograd import forward_ad
 from torch.nn.attention import SDPBackend

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 import torch.distributed as dist
-import torch.utils.checkpoint
 
 from ..duck_typing import is_instance
 from ..torch_version import missing_name_error, require

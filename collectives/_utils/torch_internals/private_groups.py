@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 import torch.distributed as dist
-import torch.utils.checkpoint
 
 from ..torch_version import explain_missing_names, require
 
