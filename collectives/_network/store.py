@@ -105,9 +105,13 @@ class CheckedStore:
 
     def write(self, key: str, record: object) -> None:
         """Set a key."""
+        self.write_bytes(key, records.encode(record))
+
+    def write_bytes(self, key: str, data: bytes) -> None:
+        """Set a key to a value that's already encoded."""
         self._written.add(self._prefix + key)
         with self.health.track_requests():
-            self.raw.set(key, records.encode(record).decode())
+            self.raw.set(key, data)  # type: ignore[arg-type]
 
     def write_if_unset(self, key: str, record: object) -> bytes:
         """Set a key, unless another rank already set it, and return its encoded value."""

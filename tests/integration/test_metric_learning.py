@@ -44,7 +44,7 @@ def make_loss(name: str) -> Any:
         "margin": 0.4,
         "Tn": 1.0,
         "neg_temperature": 1.0,
-        "class_counts": [4, 4, 4],
+        "class_counts": [3, 4, 5],
         "loss": losses.ContrastiveLoss(),
         "losses": [losses.ContrastiveLoss(), losses.TripletMarginLoss()],
     }

@@ -242,7 +242,7 @@ class PairwiseBackend:
             keys = {rank: f"port/{rank}" for rank in range(self._size)}
             listeners = store.gather(keys, SocketAddress, deadline, num_pollers=1)
             directory = _Directory(secrets.token_hex(16), listeners)
-            store.raw.set("ports", zlib.compress(records.encode(directory)))  # type: ignore[arg-type]
+            store.write_bytes("ports", zlib.compress(records.encode(directory)))
             return directory
 
         store.wait_for({0: "ports"}, deadline, num_pollers=self._size)
