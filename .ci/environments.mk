@@ -63,10 +63,13 @@ install_cpu_torch = $(if $(CPU_TORCH),$(INSTALL) -q -c constraints.txt uv && \
 .venv-cuda-older/installed: VERSIONS = torch==2.14.1 torchvision==0.29.1 timm==1.1.0 nvidia-cuda-crt==13.0.88 nvidia-cuda-cccl==13.0.85 liger-kernel
 # For real GPUs, use the same torch version as the emulator.
 .venv-gpu/installed: VERSIONS = torch==2.16.0
+UNPINNED := torch|.*lightning.*
+# The pinned releases of these two need a newer torch.
+.venv-oldest/installed: UNPINNED := $(UNPINNED)|pytorch-metric-learning|tensordict
 WITH_OWN_TORCH := .venv-oldest .venv-cuda .venv-cuda-older .venv-gpu
 $(WITH_OWN_TORCH:=/installed): %/installed: %/$(CREATED) pyproject.toml constraints.txt .ci/environments.mk
 	$(if $(filter .venv-oldest,$(@D)),$(call install_cpu_torch,$(filter torch==%,$(VERSIONS))))
-	grep -vE '^(torch|.*lightning.*|pytorch-metric-learning)==' constraints.txt > $(@D)/constraints.txt
+	grep -vE '^($(UNPINNED))==' constraints.txt > $(@D)/constraints.txt
 	$(INSTALL) -c $(@D)/constraints.txt -e '.[dev]' $(VERSIONS)
 	touch $@
 

@@ -36,7 +36,7 @@ def make_loss(name: str) -> Any:
     if name == "DynamicSoftMarginLoss":  # Its default histogram overflows in one process too.
         return losses.DynamicSoftMarginLoss(min_val=-3.0)
     if name == "ManifoldLoss":  # The default needs 50 rows.
-        return losses.ManifoldLoss(WIDTH, K=3)
+        return losses.ManifoldLoss(WIDTH, 3)
     values = {
         "num_classes": 3,
         "embedding_size": WIDTH,
