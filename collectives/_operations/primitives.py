@@ -17,7 +17,6 @@ that exchange and returns the results. For a synchronous call, the exchange is a
 
 from __future__ import annotations
 
-import operator
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
@@ -275,7 +274,7 @@ def specs_of(leaves: Leaves) -> Specs:
 def resized(x: Tensor | Spec, dim: int, length: int) -> Spec:
     """Return the spec of ``x`` with the size of ``dim`` changed to ``length``."""
     shape = list(x.shape)
-    shape[operator.index(dim)] = length  # Dynamo can't assign to a symbolic index in torch 2.8.
+    shape[dim] = length
     return Spec(tuple(shape), x.dtype)
 
 

@@ -194,7 +194,7 @@ class _Chunk:
         try:
             output = self._encode(chunk)
         except ArgumentError as error:
-            # In torch 2.9, if a checkpoint raises an exception, its hooks stay installed as long as
+            # In torch 2.10, if a checkpoint raises an exception, its hooks stay installed while
             # the traceback is alive. In a notebook, they would corrupt the next attempt. So we
             # return the error and let the caller raise it.
             return error

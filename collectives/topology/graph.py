@@ -201,7 +201,7 @@ def check_int(
 
 def check_sequence[T](operation: str, name: str, values: Iterable[T]) -> tuple[T, ...]:
     """Return ``values`` as a tuple, or raise if it is a string, a set, a mapping or a scalar."""
-    if not isinstance(values, (str, Set, Mapping)):  # Dynamo can't trace a union in torch 2.9.
+    if not isinstance(values, (str, Set, Mapping)):
         try:
             return tuple(values)
         except TypeError:  # The value is not iterable.

@@ -27,7 +27,6 @@ from torch.utils.checkpoint import checkpoint
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Mesh, Pending, Ring, Schedule, functional
-from collectives._utils.torch_internals import set_group_timeout
 from collectives.errors import CollectivesError, ExchangeClosed, ExchangeMismatch, ExchangeTimeout
 from collectives.nn import ring_attention, scan_states
 from collectives.testing import simulate
@@ -1006,7 +1005,7 @@ def test_a_known_call_takes_the_timeout_of_its_own_exchange(source: str, rank: i
     x = torch.ones(2)
     patient.shift(x)
     if source == "group":
-        set_group_timeout(group, timedelta(seconds=0.2))
+        group.set_timeout(timedelta(seconds=0.2))
     for _ in range(2 * WARM):
         patient.shift(x)
     if rank == 0:

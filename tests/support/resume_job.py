@@ -93,7 +93,12 @@ def make_loader(job: Job, exchange: Exchange) -> Any:
         ids, exchange, batch_size=job.batch_size, replicate="copies", allow_empty=True
     )
     return StatefulDataLoader(
-        ids, batch_sampler=sampler, collate_fn=collate, num_workers=job.workers
+        ids,
+        batch_sampler=sampler,
+        collate_fn=collate,
+        num_workers=job.workers,
+        # With the default start method, each worker would spend seconds importing torch.
+        multiprocessing_context="fork" if job.workers else None,
     )
 
 

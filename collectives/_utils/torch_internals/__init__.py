@@ -606,10 +606,10 @@ def name_of_group(group: dist.ProcessGroup) -> str:
 
 @explain_missing_names()
 def default_store() -> Store:
-    """Return the default group's store. torch 2.8 has no ``ProcessGroup.get_group_store``."""
+    """Return the default group's store."""
     group = dist.group.WORLD
     # A ProcessGroup subclass might not have its own store.
-    if type(group) is dist.ProcessGroup and hasattr(group, "get_group_store"):
+    if type(group) is dist.ProcessGroup:
         return group.get_group_store()
     return dist.distributed_c10d._get_default_store()
 
@@ -645,16 +645,6 @@ def timeout_reader(group: dist.ProcessGroup, device: torch.device) -> Callable[[
     if not hasattr(options, "_timeout"):
         return dist.default_pg_timeout.total_seconds
     return lambda: options._timeout.total_seconds()  # noqa: PLW0108 - The timeout can change.
-
-
-@explain_missing_names()
-def set_group_timeout(group: dist.ProcessGroup, timeout: timedelta) -> None:
-    """Set the timeout for a group's future operations. torch 2.8 has no ``set_timeout``."""
-    if hasattr(group, "set_timeout"):
-        with suppress(RuntimeError):  # Not every backend can change its timeout.
-            group.set_timeout(timeout)
-    else:
-        dist.distributed_c10d._set_pg_timeout(timeout, group)
 
 
 @explain_missing_names()

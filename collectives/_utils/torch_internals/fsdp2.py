@@ -124,7 +124,7 @@ def fsdp2_units() -> list[FSDP2Unit]:
         state: Any = reference()
         if hasattr(state, "_fsdp_param_groups"):
             groups += state._fsdp_param_groups
-        elif state is not None and is_instance(module, "FSDPModule"):  # E.g. in torch 2.9.
+        elif state is not None and is_instance(module, "FSDPModule"):  # E.g. in torch 2.10.
             require(state, "_fsdp_param_group")
             groups += filter(None, [state._fsdp_param_group])
     if groups:
