@@ -240,7 +240,7 @@ def test_strict_export_between_ranks_is_rejected() -> None:
     model = Mixer(Exchange(Ring, RawDDPAdapter()))
     with torch.no_grad():
         model(X)
-    # Dynamo wraps the error, and in torch 2.8 leaves out its message.
+    # Dynamo wraps the error, and in older versions leaves out its message.
     shown = "destroy_process_group" if torch.__version__ >= "2.13" else "ArgumentError"
     with pytest.raises(RuntimeError, match=shown):
         torch.export.export(model, (X,), strict=True)
@@ -509,11 +509,7 @@ def no_garbage_collection() -> Iterator[None]:
 
 
 def use_model(model: Model, *, runs: bool) -> list[weakref.ref[Any]]:
-    """Return weak references to the model and a weight.
-
-    This is a separate function because ``del`` isn't enough. Before Python 3.13, inspecting a
-    frame copies its locals, and the copy lasts until the function returns.
-    """
+    """Return weak references to the model and a weight."""
     if runs:
         model(X)
         ClipLoss(model.exchange)(model(X), X, 1.0)

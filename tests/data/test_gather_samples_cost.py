@@ -23,7 +23,7 @@ from tests.support.samples import on_ranks
 from tests.support.simulated_nccl import sent_envelopes
 
 sizes = pytest.mark.parametrize("size", [1, 2, 3, 5])
-# Of the tested versions, torch 2.8 itself cannot index a vector of uint16.
+# Older versions of torch cannot index a vector of uint16.
 UNSIGNED = torch.uint16 if torch.__version__ >= "2.13" else torch.uint8
 
 

@@ -52,9 +52,6 @@ def local_batches(exchange: Exchange, count: int = 11) -> list[Tensor]:
 
 def by_pickling(batches: list[Tensor]) -> list[int]:
     """Return the distinct samples of all ranks, as a program without this library would."""
-    # all_gather_object would run on a gloo thread, which then takes the GIL to free its tensors.
-    # Before Python 3.10.15 and 3.11.10, a DataLoader worker that's forked at that moment deadlocks
-    # (python/cpython#112275). Point-to-point calls don't use that thread.
     gathered = [batches]
     for src, dst in itertools.permutations(range(dist.get_world_size()), 2):
         if dist.get_rank() == src:

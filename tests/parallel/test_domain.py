@@ -295,7 +295,7 @@ class Classifier(LightningModule):
         self.is_training = training
 
     def on_train_start(self) -> None:
-        self.model.train(self.is_training)  # Lightning 2.1 has just called train().
+        self.model.train(self.is_training)
 
     def train_dataloader(self) -> Any:
         sampler = distributed_sampler(self.data, self.exchange, replicate=0)

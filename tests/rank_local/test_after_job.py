@@ -117,7 +117,7 @@ def test_shard_is_rejected_after_fit_and_the_checkpoint_runs(rank: int, tmp_path
     trainer = make_trainer()
     trainer.fit(model, loader(rank))
     trainer.save_checkpoint(path)
-    loaded_in_job = Mixture()  # This is load_from_checkpoint, which in Lightning 2.1 omits a step.
+    loaded_in_job = Mixture()  # This is load_from_checkpoint, step by step.
     loaded_in_job.configure_model()
     loaded_in_job.load_state_dict(torch.load(path)["state_dict"])
     compiled = torch.compile(model, backend="aot_eager")

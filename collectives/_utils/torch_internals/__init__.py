@@ -17,7 +17,6 @@ import multiprocessing
 import sys
 import traceback
 from collections import OrderedDict
-from contextlib import suppress
 from functools import lru_cache, wraps
 from pathlib import Path
 from threading import Thread

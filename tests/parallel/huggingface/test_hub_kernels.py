@@ -38,9 +38,6 @@ from tests.support.language_models import (
 from tests.support.sharded import gather_debug_mode
 from tests.support.triton_interpreter import complete_interpreter
 
-# On Python 3.10, we get an older transformers, which doesn't use kernels by default.
-pytest.importorskip("kernels")
-
 Step = Callable[[Any, Batch], tuple[Tensor, Tensor]]
 
 
