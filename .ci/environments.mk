@@ -57,15 +57,15 @@ install_cpu_torch = $(if $(CPU_TORCH),$(INSTALL) -q -c constraints.txt uv && \
 .venv-cpu: .venv-cpu/installed
 
 # These are the minimum versions declared in pyproject.toml.
-.venv-oldest/installed: VERSIONS = torch==2.10.0 lightning==2.6.0 lightning-fabric==2.6.0 pytorch-lightning==2.6.0
+.venv-oldest/installed: VERSIONS = torch==2.13.0 lightning==2.6.0 lightning-fabric==2.6.0 pytorch-lightning==2.6.0
 # The emulator needs headers from the nvidia packages, which must match each torch release's CUDA version.
 .venv-cuda/installed: VERSIONS = torch==2.16.0 torchvision==0.29.2 timm==1.1.0 nvidia-cuda-crt==13.2.86 nvidia-cuda-cccl==13.3.5.0.6 liger-kernel
 .venv-cuda-older/installed: VERSIONS = torch==2.14.1 torchvision==0.29.1 timm==1.1.0 nvidia-cuda-crt==13.0.88 nvidia-cuda-cccl==13.0.85 liger-kernel
 # For real GPUs, use the same torch version as the emulator.
 .venv-gpu/installed: VERSIONS = torch==2.16.0
 UNPINNED := torch|.*lightning.*
-# The pinned releases of these two need a newer torch.
-.venv-oldest/installed: UNPINNED := $(UNPINNED)|pytorch-metric-learning|tensordict
+# The pinned release of this library needs a newer torch.
+.venv-oldest/installed: UNPINNED := $(UNPINNED)|pytorch-metric-learning
 WITH_OWN_TORCH := .venv-oldest .venv-cuda .venv-cuda-older .venv-gpu
 $(WITH_OWN_TORCH:=/installed): %/installed: %/$(CREATED) pyproject.toml constraints.txt .ci/environments.mk
 	$(if $(filter .venv-oldest,$(@D)),$(call install_cpu_torch,$(filter torch==%,$(VERSIONS))))
