@@ -52,9 +52,9 @@ Trainer integration). ``docs/architecture.md`` describes how the layers fit toge
 import torch
 
 # Check the version first, because the modules below import names that older versions don't have.
-if torch.__version__ < "2.10.dev0":  # Allow prereleases, e.g. in NVIDIA's containers.
+if torch.__version__ < "2.13.dev0":  # Allow prereleases, e.g. in NVIDIA's containers.
     raise ImportError(
-        f"torch-collectives needs torch 2.10 or newer, but found {torch.__version__}."
+        f"torch-collectives needs torch 2.13 or newer, but found {torch.__version__}."
         " Upgrade torch."
     )
 

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 def missing_name_error(cause: Exception) -> ImportError:
     """Return the error to raise instead of the one from looking up a private name."""
     return ImportError(
-        f"torch-collectives supports torch 2.10 to 2.16, and torch {torch.__version__} is missing a"
+        f"torch-collectives supports torch 2.13 to 2.16, and torch {torch.__version__} is missing a"
         f" private name that it needs ({cause}). Upgrade torch-collectives, or install a supported"
         " version of torch."
     )

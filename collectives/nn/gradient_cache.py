@@ -23,7 +23,6 @@ from torch.utils.checkpoint import checkpoint
 from .._utils.capture import is_capturing
 from .._utils.compiler import disable_compile
 from .._utils.torch_internals import pytree
-from ..errors import ArgumentError
 from ._gradient_cache_checks import EncoderChecker, cache_error, hook_module_calls
 
 if TYPE_CHECKING:
@@ -150,8 +149,6 @@ def _run_chunks[T](
             output = _checkpoint_without_early_stop(
                 _Chunk(encoder, inputs, checker), chunk, checker
             )
-        if isinstance(output, ArgumentError):
-            raise output
         checker.check_graph(outputs=_batched_tensors(output), inputs=chunk)
         outputs.append(output)
     checker.end_first_pass()
@@ -191,13 +188,7 @@ class _Chunk:
             self._checker.check_outputs(self._first_outputs, _batched_tensors(output))
             return output
 
-        try:
-            output = self._encode(chunk)
-        except ArgumentError as error:
-            # In torch 2.10, if a checkpoint raises an exception, its hooks stay installed while
-            # the traceback is alive. In a notebook, they would corrupt the next attempt. So we
-            # return the error and let the caller raise it.
-            return error
+        output = self._encode(chunk)
         self._first_outputs = self._checker.outputs_to_compare(_batched_tensors(output))
         return output
 

@@ -111,9 +111,8 @@ class Attachment:
         if self.conversion.is_paused:
             return True
         # Bypass the attachment under torch.export, which doesn't support our compile_only_callees
-        # decorator. We check for Dynamo first because in torch 2.10, is_exporting() is always true
-        # while Dynamo is tracing.
-        return not torch.compiler.is_dynamo_compiling() and torch.compiler.is_exporting()
+        # decorator.
+        return torch.compiler.is_exporting()
 
 
 @pickled_class("parallel.conversion")

@@ -252,8 +252,7 @@ def written_arguments(
 def without_torch_function_check(function: Any) -> Callable[..., Any]:
     """Return a copy of one of PyTorch's Python functions that skips ``__torch_function__``.
 
-    Any functions that it calls still dispatch normally. ``torch.overrides.redispatch_function``
-    does the same thing, but isn't available in torch 2.10.
+    Any functions that it calls still dispatch normally.
     """
     checks = [name for name in function.__globals__ if name.startswith("has_torch_function")]
     namespace = function.__globals__ | dict.fromkeys(checks, lambda *_: False)

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from .mesh import Cartesian
 
 
-@dataclass(frozen=True)  # Not a NamedTuple, whose properties Dynamo can't trace in torch 2.10.
+@dataclass(frozen=True)
 class Group:
     """One rank's view of the ranks along some mesh axes, or of all ranks in any topology.
 

@@ -25,8 +25,6 @@ class ByHand(torch.autograd.Function):
     def forward(_: Any, to_left: Tensor, to_right: Tensor) -> tuple[Tensor, Tensor]:
         left, right = ((dist.get_rank() + offset) % dist.get_world_size() for offset in (-1, 1))
         from_left, from_right = torch.empty_like(to_right), torch.empty_like(to_left)
-        if torch.__version__ < "2.13":  # In older versions, isend may reject meta tensors.
-            return from_left, from_right
         sends = [dist.isend(to_left, left), dist.isend(to_right, right)]
         for work in [*sends, dist.irecv(from_right, right), dist.irecv(from_left, left)]:
             assert work is not None

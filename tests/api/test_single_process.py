@@ -240,9 +240,7 @@ def test_strict_export_between_ranks_is_rejected() -> None:
     model = Mixer(Exchange(Ring, RawDDPAdapter()))
     with torch.no_grad():
         model(X)
-    # Dynamo wraps the error, and in older versions leaves out its message.
-    shown = "destroy_process_group" if torch.__version__ >= "2.13" else "ArgumentError"
-    with pytest.raises(RuntimeError, match=shown):
+    with pytest.raises(RuntimeError, match="destroy_process_group"):  # Dynamo wraps the error.
         torch.export.export(model, (X,), strict=True)
 
 

@@ -23,8 +23,6 @@ from tests.support.samples import on_ranks
 from tests.support.simulated_nccl import sent_envelopes
 
 sizes = pytest.mark.parametrize("size", [1, 2, 3, 5])
-# Older versions of torch cannot index a vector of uint16.
-UNSIGNED = torch.uint16 if torch.__version__ >= "2.13" else torch.uint8
 
 
 @pytest.fixture
@@ -99,7 +97,7 @@ def step(ids: Tensor) -> dict[str, Any]:
     """Return every kind of field. Only the record of sample 1 has a float."""
     return {
         "x": ids[:, None] * torch.ones(2),
-        "unsigned": ids.to(UNSIGNED),
+        "unsigned": ids.to(torch.uint16),
         "array": ids.numpy(),
         "strings": np.array([str(i) for i in ids.tolist()]),
         "records": [{"y": torch.full((i,), 0.5 if i == 1 else i)} for i in ids.tolist()],

@@ -127,8 +127,7 @@ def test_compiled_and_eager_ranks_gather_a_container(name: str) -> None:
         return exchange.all_gather(batch, shapes="same")
 
     assert type(gather(batch)) is type(batch)
-    fullgraph = torch.__version__ >= "2.13"  # In torch 2.8, Dynamo cannot list a UserDict.
-    run = torch.compile(gather, fullgraph=fullgraph, backend="eager") if exchange.rank else gather
+    run = torch.compile(gather, fullgraph=True, backend="eager") if exchange.rank else gather
     assert run(batch)["logits"][:, 0].tolist() == [0, 0, 1, 1]
 
 

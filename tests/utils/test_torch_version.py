@@ -29,7 +29,7 @@ from collectives.testing import simulate
 from tests.support.docs import ROOT
 from tests.support.fake_world import fake_world
 
-VERSIONS = rf"supports torch 2\.10 to [\d.]+, and torch {re.escape(torch.__version__)} is missing"
+VERSIONS = rf"supports torch 2\.13 to [\d.]+, and torch {re.escape(torch.__version__)} is missing"
 
 # Private attributes that don't need a check, because they're optional or don't belong to PyTorch.
 UNCHECKED = {
@@ -37,8 +37,7 @@ UNCHECKED = {
     "_group",  # Ours
     "_finished",  # torchdata
     "_iterator",
-    "_fsdp_param_groups",  # Only in recent versions
-    "_remove_flight_recorder_hook",
+    "_remove_flight_recorder_hook",  # Only in recent versions
 }
 
 

@@ -173,7 +173,7 @@ def check_rows(
     """
     # The recursive closure below forms a reference cycle, so don't let it capture the tensors.
     root = flat.spec
-    has_tensors = len(flat.tensors) > 0  # Dynamo can't trace bool() on a list in torch 2.10.
+    has_tensors = bool(flat.tensors)
     values = flat.values
 
     def check(node: Any, spec: TreeSpec, path: str) -> None:
@@ -555,9 +555,6 @@ def shared_metadata(state_dict: object) -> dict[str, Any]:
 
 def _is_tensordict(node: object) -> bool:
     """Return whether a node is a ``tensordict`` container, including any tensorclass."""
-    # Dynamo can't trace hasattr() on these types in torch 2.10.
-    if isinstance(node, (dict, list, tuple, deque)):
-        return False
     return hasattr(type(node), "non_tensor_items")
 
 

@@ -122,11 +122,9 @@ def fsdp2_units() -> list[FSDP2Unit]:
     groups = []
     for module, reference in list(_module_states().items()):
         state: Any = reference()
-        if hasattr(state, "_fsdp_param_groups"):
+        if state is not None and is_instance(module, "FSDPModule"):
+            require(state, "_fsdp_param_groups")
             groups += state._fsdp_param_groups
-        elif state is not None and is_instance(module, "FSDPModule"):  # E.g. in torch 2.10.
-            require(state, "_fsdp_param_group")
-            groups += filter(None, [state._fsdp_param_group])
     if groups:
         _check_fsdp2_group(groups[0])
     # Modules that were sharded as a list share their state.

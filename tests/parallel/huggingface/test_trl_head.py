@@ -20,10 +20,6 @@ from collectives.testing import simulate
 from tests.support.language_models import Batch, make_batch, sharding_error, small_model
 from tests.support.sharded import MESHES, check, gather_debug_mode, noise, run
 
-needs_linear_cross_entropy = pytest.mark.skipif(
-    not hasattr(F, "linear_cross_entropy"), reason="needs torch 2.13"
-)
-
 FIELD = noise(2, 4, 7, 5)
 LABELS = FIELD.sin().argmax(1).index_fill(1, torch.arange(3), -100)  # Some shards have no label.
 
@@ -51,7 +47,6 @@ def head_loss(x: Tensor, case: str, reduction: str) -> Tensor:
     return F.linear_cross_entropy(rows, weight, labels, reduction=reduction, **cases.get(case, {}))
 
 
-@needs_linear_cross_entropy
 @pytest.mark.parametrize("shape", MESHES, ids=str)
 @pytest.mark.parametrize(
     "case",
@@ -71,7 +66,6 @@ def test_linear_cross_entropy(case: str, shape: tuple[int, ...]) -> None:
             check(lambda x, r=reduction: head_loss(x, case, r), FIELD, shape, zigzag=True)
 
 
-@needs_linear_cross_entropy
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16], ids=str)
 def test_linear_cross_entropy_in_half_precision(dtype: torch.dtype) -> None:
     x, labels = noise(1, 1, 40000, 4), torch.arange(40000) % 4  # Each rank's sum overflows in fp16.
