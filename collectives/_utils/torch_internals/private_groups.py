@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 from . import backend_options_of
 
 
-def user_and_private_groups() -> Collection[object]:
+def user_and_private_groups() -> Collection[Any]:
     """Like ``process_groups``, but include groups created by :func:`new_private_group`."""
     return dist.distributed_c10d._world.pg_group_ranks
 
