@@ -587,6 +587,10 @@ def set_dispatch_mode_flags(flags: Mapping[str, bool]) -> None:
 # There's no public API for checking whether a profiler is running, and calling record_function
 # unconditionally would slow down small exchanges by a third.
 profiler_enabled: Callable[[], bool] = torch.autograd._profiler_enabled  # type: ignore[attr-defined]
+# Hides this thread's operators from a running profiler, or shows them again. The profiler's public
+# toggle_collection_dynamic is a separate switch, which this leaves alone. We won't need this once a
+# gloo Work can safely outlive the profiler that recorded it.
+enable_profiler_events: Callable[[bool], None] = torch.autograd._enable_record_function  # type: ignore[attr-defined]
 
 
 # ---- torch.distributed ---------------------------------------------------------------------------
