@@ -16,6 +16,7 @@ from .._protocol.envelope import Route, encode_description
 from .._protocol.messages import (
     Payload,
     differentiable,
+    digest_of_payload,
     group_by_dtype,
     is_small,
     local_copies,
@@ -149,11 +150,11 @@ def route_native_collective(
     checksum = None
     if native.name == "all_to_all" and has_splits:
         # The splits differ across ranks, so compare them with a checksum instead.
-        transfers = tuple(transfer._replace(splits=()) for transfer in transfers)
         checksum = Checksum(plan, ranks, own_position)
-    context = _digest_of_context(description.call_fields)
+    roots_and_splits = [(x.peer, () if checksum else x.splits) for x in transfers]
+    context = (_digest_of_context(description.call_fields), native, plan.ranks, has_splits)
     payload = Payload(
-        digest=digest((context, native, plan.ranks, has_splits, transfers, specs)),
+        digest=digest_of_payload(transfers, specs, (context, roots_and_splits)),
         indices=tuple(range(len(sent))),
         checksum_bits=CHECKSUM_BITS if checksum else 0,
     )
