@@ -15,13 +15,14 @@ from typing import TYPE_CHECKING, Any, cast
 import numpy as np
 from torch.utils.data import Dataset, IterableDataset, Sampler
 
+from .._operations.algorithms import chunk_lengths
 from .._utils.call_site import find_direct_caller, is_called_by
 from .._utils.pickling import pickled_class, pickled_function
 from .._utils.reporting import rank_error, see_docs
 from ..errors import ArgumentError, CheckpointError
 from ..exchange import Exchange
 from .permutation import Permutation
-from .sampler import check_whole_job, find_replicas
+from .sampler import check_whole_job, find_replicas, register_sampler
 
 if TYPE_CHECKING:
     from .._protocol.plan import Axis
@@ -148,6 +149,9 @@ class GlobalBatchSampler(Sampler[list[int]]):
     """
 
     sampler: _Order  # Frameworks call set_epoch on the attribute with this name.
+    # Operations check these. We set them when a pass starts, because by then the ranks exist.
+    shared_by: tuple[int, ...] = ()  # The ranks that get the same samples as this one.
+    local_batch_size = 0  # This rank's share of the first batch.
 
     def __init__(self, injected: object = None, *, batch_size: int, drop_last: bool) -> None:
         self.batch_size = batch_size
@@ -224,6 +228,9 @@ class GlobalBatchSampler(Sampler[list[int]]):
         num_full, remainder = divmod(length, self.batch_size)
         replicas = self._find_replicas()
         self._check_none_empty()
+        self.shared_by = register_sampler(self, self.sampler.exchange, replicas)
+        sizes = chunk_lengths(min(self.batch_size, length), len(replicas.ranks))
+        self.local_batch_size = sizes[replicas.position]
         permutation = Permutation(length, self.sampler.seed, epoch)
         steps_per_chunk = _INDICES_PER_CHUNK * len(replicas.ranks) // self.batch_size + 1
         step = first_step

@@ -26,7 +26,12 @@ class ReplicatedSampler[T](DistributedSampler[T]):
     Those processes all pass the same ``rank`` argument. This subclass tells ``gather_samples`` that
     they load the same samples. With a plain ``DistributedSampler``, they might be loading different
     datasets instead.
+
+    Attributes:
+        shared_by: The ranks that get the same samples as this one.
     """
+
+    shared_by: tuple[int, ...]
 
 
 def distributed_sampler[T](
@@ -88,7 +93,7 @@ def distributed_sampler[T](
         )
     replicas = find_replicas(exchange, replicate, "distributed_sampler")
     exchange._endpoint.record_early_read(find_call_site())
-    return ReplicatedSampler(
+    sampler: ReplicatedSampler[T] = ReplicatedSampler(
         dataset,  # type: ignore[arg-type]
         num_replicas=len(replicas.ranks),
         rank=replicas.position,
@@ -96,6 +101,16 @@ def distributed_sampler[T](
         seed=seed,
         drop_last=drop_last,
     )
+    sampler.shared_by = register_sampler(sampler, exchange, replicas)
+    return sampler
+
+
+def register_sampler(sampler: object, exchange: Exchange, replicas: Group) -> tuple[int, ...]:
+    """Let operations check a sampler, and return the ranks that get this rank's samples."""
+    endpoint = exchange._endpoint
+    endpoint.communicator.add_sampler(sampler, endpoint.handle)
+    replicated = [axis for axis in range(len(replicas.mesh.axes)) if axis not in replicas.axes]
+    return replicas.along(replicated).ranks
 
 
 def check_whole_job(exchange: Exchange, operation: str) -> None:

@@ -5,6 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Protocol
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from torch.nn import Module
 
     from .._runtime.context import Context
@@ -27,3 +29,6 @@ class AdapterHooks(Protocol):
 
     def ddp(self) -> Module | None:
         """Return the DDP wrapper that the framework created."""
+
+    def loaders(self) -> Sequence[object]:
+        """Return the data loaders that may be running."""

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 import torch
 
 from .._operations.pytrees.send import send_trees
+from .._operations.samples import check_same_samples
 from .._protocol.plan import Plan, Transfer, axis_ranks, find_group
 from .._protocol.traits import Traits
 from .._utils.precision import upcast, with_dtypes
@@ -59,6 +60,8 @@ def scan_states(decay: Tensor, state: Tensor, exchange: Exchange, *, axis: Axis 
     Source: Hillis and Steele 1986, "Data parallel algorithms"; MPI_Exscan.
     """
     group = find_group(exchange.topology, exchange.rank, axis, "scan_states")
+    if exchange.check_samples:
+        check_same_samples(exchange._endpoint.handle, "scan_states", axis)
     ranks = group.ranks
     position = group.position
     initial = torch.zeros_like(decay * state)

@@ -71,7 +71,7 @@ def test_exchange_and_all_gather() -> None:
         ring.join((from_left * from_right).sum()).backward()
 
     assert 0 < count(exchange) <= 147
-    assert 0 < count(lambda: ring.join(ring.all_gather(2 * x).sum()).backward()) <= 281
+    assert 0 < count(lambda: ring.join(ring.all_gather(2 * x).sum()).backward()) <= 282
 
 
 def test_checks_of_the_gradient_cache_for_each_layer() -> None:

@@ -46,7 +46,8 @@ PERMANENT_NAMES = """
     context_only_adapter default_group early_read_check exchange_history global_batch_sampler
     group_adapter group_choice initial_values job lost_group names_and_patterns override
     rank_local_parameters rank_local_state sample_order selection unscale weights_state
-    adapters.back_reference adapters.configure_callbacks adapters.references adapters.start_run
+    adapters.back_reference adapters.configure_callbacks adapters.record_loader
+    adapters.references adapters.start_run
     parallel.checkpoint parallel.conversion parallel.embedding_hooks parallel.fused_forward
     parallel.identity parallel.layer_forward parallel.method parallel.metric_sync_fn
     parallel.mixed_precision_forward parallel.parameters parallel.sequence_conversion

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 from torch.nn.functional import conv2d
 
-from collectives import Mesh
+from collectives import Mesh, distributed_sampler
 from tests.support.docs import ROOT, script
 from tests.support.lightning_runners import make_runtime
 
@@ -59,8 +59,8 @@ def test_convolution_of_tiles(rank: int) -> None:
     def tile_of(full: Tensor) -> Tensor:
         return full.chunk(2, dim=-2)[rank // 2].chunk(2, dim=-1)[rank % 2]
 
-    in_constructor, _, in_step = HALO.partition("\n")
-    namespace = make_namespace(Mesh=Mesh)
+    in_constructor, in_loader, in_step = HALO.split("\n", 2)
+    namespace = make_namespace(Mesh=Mesh, distributed_sampler=distributed_sampler)
     exec(in_constructor, namespace)
     model = namespace["self"]
     samples = torch.randn(7, 6, 8, dtype=torch.float64)
@@ -75,6 +75,12 @@ def test_convolution_of_tiles(rank: int) -> None:
         torch.testing.assert_close(namespace["output"], tile_of(output))
         return namespace["output"].square().sum()
 
+    def train_dataloader() -> Any:
+        images = namespace["images"] = [samples, samples]
+        exec(in_loader, namespace)
+        return torch.utils.data.DataLoader(images, batch_size=None, sampler=namespace["sampler"])
+
     model.training_step = training_step
-    make_runtime("Trainer", max_steps=1).fit(model, iter([samples]))
+    model.train_dataloader = train_dataloader
+    make_runtime("Trainer", max_steps=1, use_distributed_sampler=True).fit(model)
     torch.testing.assert_close(weight.grad, expected, rtol=1e-12, atol=1e-12)

@@ -1,0 +1,117 @@
+"""Checks that the data loaders give the ranks along an axis the samples that a call needs.
+
+Ranks that each have a piece of a sample, such as a tile, need the same samples. Ranks that each
+have a piece of the batch need different ones. We can't tell from the values, so we look at the
+samplers. This doesn't communicate.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import torch.distributed as dist
+from torch.utils.data import RandomSampler, SubsetRandomSampler, WeightedRandomSampler
+
+from .._engine.endpoint import find_endpoint
+from .._protocol.plan import find_group
+from .._utils.reporting import rank_error, see_docs
+from .._utils.torch_internals import assume_constant_result
+from ..errors import ExchangeMismatch
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from .._engine.endpoint import Endpoint
+    from .._protocol.plan import Axis
+    from ..topology._group import Group
+
+_RANDOM_SAMPLERS = (RandomSampler, SubsetRandomSampler, WeightedRandomSampler)
+
+
+@assume_constant_result
+def check_same_samples(handle: str, operation: str, *axes: Axis) -> None:
+    """Raise an error if a loader may give different samples to the ranks along one of ``axes``.
+
+    This takes an endpoint's handle, so that compiled code can run the check while it's traced.
+    """
+    endpoint: Any = find_endpoint(handle)
+    communicator = endpoint.communicator
+    for loader in _find_loaders(endpoint):
+        sampler = find_sampler(loader)
+        shared_by = _ranks_with_same_samples(sampler)
+        if not shared_by:
+            continue
+        for axis in axes:
+            group = find_group(endpoint.topology, communicator.rank, axis, operation)
+            if _count_among(endpoint, group, shared_by) < len(group.ranks):
+                raise rank_error(
+                    communicator,
+                    operation,
+                    f"a {type(sampler).__name__} may give different samples to the ranks along"
+                    f" {group.axis_name!r}",
+                    "If the dataset's items are entire samples that you split, pass"
+                    " sampler=distributed_sampler(dataset, exchange, replicate=...) to every"
+                    " DataLoader, listing each axis that splits them. If they're already one"
+                    " rank's pieces, or this call doesn't use them, set"
+                    f" exchange.check_samples = False. {see_docs('errors.md#different-samples')}",
+                    kind=ExchangeMismatch,
+                )
+
+
+def repeats_batch(endpoint: Endpoint, group: Group, batch_size: int) -> bool:
+    """Return whether ``batch_size`` samples are a full batch that others in ``group`` also load.
+
+    With fewer samples than the loader's batch, the ranks must have each taken a slice of it. If we
+    can only see the sampler, we don't know that batch's size, so any number of samples counts.
+    """
+    loaders = _find_loaders(endpoint)
+    for loader in loaders:
+        sampler = find_sampler(loader)
+        if _count_among(endpoint, group, getattr(sampler, "shared_by", ())) < 2:
+            return False
+        loaded = getattr(sampler, "local_batch_size", None)
+        if loaded is None:
+            loaded = min(getattr(loader, "batch_size", None) or 1, len(sampler))
+        if batch_size < max(loaded, 1):
+            return False
+    return bool(loaders)
+
+
+def find_sampler(loader: object) -> Any:
+    """Return the sampler that shards or shuffles a loader's samples, or ``None`` if we see none."""
+    sampler = getattr(loader, "batch_sampler", None)
+    if sampler is None:
+        sampler = loader
+    while sampler is not None:
+        if hasattr(sampler, "num_replicas") or isinstance(sampler, _RANDOM_SAMPLERS):
+            break
+        sampler = getattr(sampler, "sampler", None)
+    return sampler
+
+
+def _find_loaders(endpoint: Endpoint) -> list[object]:
+    """Return the framework's loaders. If we can't see any, return our own samplers instead."""
+    samplers = endpoint.communicator.samplers
+    # A loss may not have an adapter, but the Exchange that the user passed to the sampler does.
+    endpoints = {endpoint, *filter(None, map(find_endpoint, samplers.values()))}
+    loaders = [loader for x in endpoints for loader in x.settings.adapter.loaders()]
+    return loaders or list(samplers)
+
+
+def _ranks_with_same_samples(sampler: Any) -> Sequence[int]:
+    """Return the global ranks that are sure to get this rank's samples, or ``()`` if unknown."""
+    if hasattr(sampler, "shared_by"):  # This is one of our samplers.
+        return sampler.shared_by  # type: ignore[no-any-return]
+    if not dist.is_initialized():
+        return ()
+    # The global generator may differ across ranks by the time a sampler shuffles with it.
+    is_unseeded = isinstance(sampler, _RANDOM_SAMPLERS) and sampler.generator is None
+    if is_unseeded or getattr(sampler, "num_replicas", None) == dist.get_world_size():
+        return [dist.get_rank()]
+    return ()
+
+
+def _count_among(endpoint: Endpoint, group: Group, global_ranks: Sequence[int]) -> int:
+    """Return how many of these global ranks are in ``group``."""
+    global_rank_of = endpoint.communicator.connection.global_ranks
+    return len({global_rank_of[rank] for rank in group.ranks}.intersection(global_ranks))
