@@ -89,7 +89,8 @@ class Copies:
         inputs = [x for x in _without_parameters(inputs) if id(x) not in argument_ids]
         count = max(filter(None, _count_holders(outputs, inputs)), default=0)
         if count > 1:
-            raise _ambiguity_error(self._communicator, "torch.autograd.grad", count)
+            hint = "Use exchange.grad."
+            raise _ambiguity_error(self._communicator, "torch.autograd.grad", count, hint)
 
 
 def mark_compiled_copies(node: Any) -> None:
@@ -103,6 +104,7 @@ def count_copies(
     inputs: Sequence[Tensor],
     *,
     same_loss: bool | None,
+    create_graph: bool,
 ) -> int:
     """Return the number that ``exchange.grad`` has to divide its gradients by.
 
@@ -115,16 +117,21 @@ def count_copies(
         return 1
     counts = _count_holders(outputs, inputs, same_loss=same_loss is True)
     count = max(filter(None, counts), default=0)
+    reasons = _reasons_not_to_divide(create_graph=create_graph)
     if None in counts or (same_loss and (count == 0 or len(counts) > 1)):
         raise rank_error(
             communicators[0],
             "grad",
             "can't tell how many ranks have the same output",
-            "Pass same_loss=False. If n ranks compute the same output, also divide it by n, unless"
-            f" you average the gradients with all_reduce afterward. {_SEE_DOCS}",
+            f"Pass same_loss=False and, unless {reasons}, divide the output by the number of ranks"
+            f" that compute it and all_reduce the gradient of any input they share. {_SEE_DOCS}",
         )
     if same_loss is None and count > 1:
-        raise _ambiguity_error(communicators[0], "grad", count)
+        hint = (
+            f"Pass same_loss=False if {reasons}; otherwise, pass same_loss=True and all_reduce the"
+            " gradient of any input they share, such as a strain."
+        )
+        raise _ambiguity_error(communicators[0], "grad", count, hint)
     return max(count, 1)
 
 
@@ -192,13 +199,16 @@ def _trace(outputs: Sequence[Tensor]) -> Iterator[tuple[Any, _Holders | None]]:
         queue.extend((parent, holders, is_reduced) for parent, _ in edges_without_tokens(node))
 
 
-def _ambiguity_error(where: Communicator, operation: str, count: int) -> Exception:
-    return rank_error(
-        where,
-        operation,
-        f"the output comes from a value that {count} ranks share, so it would count {count} times",
-        "If they all compute the same output, call exchange.grad with same_loss=True. If they also"
-        " share an input, such as weights or a strain, then sum its gradient with all_reduce. Pass"
-        " same_loss=False instead if their outputs differ, or if you already average that gradient"
-        f" with all_reduce. {_SEE_DOCS}",
+def _reasons_not_to_divide(*, create_graph: bool) -> str:
+    """Describe the programs whose gradient is already right. Hints must name them first."""
+    # With create_graph=True, a loss on the gradient may reach DDP, but that doesn't fix its value.
+    into_ddp = "" if create_graph else ", backpropagating it into DDP"
+    return (
+        "their outputs differ or you already compensate by averaging this gradient"
+        f"{into_ddp} or dividing by the size"
     )
+
+
+def _ambiguity_error(where: Communicator, operation: str, count: int, hint: str) -> Exception:
+    problem = f"{count} ranks share a collective's result, so it would count {count} times"
+    return rank_error(where, operation, problem, f"{hint} {_SEE_DOCS}")

@@ -91,7 +91,7 @@ def test_torch_grad_of_a_total_asks(name: str) -> None:
         torch.autograd.grad(TOTALS[name](ring, u**3), u)
 
     simulate(1, program)
-    with pytest.raises(ArgumentError, match=r"torch.autograd.grad: .*exchange.grad with same_loss"):
+    with pytest.raises(ArgumentError, match=r"torch.autograd.grad: .*Use exchange.grad"):
         simulate(3, program)
 
 
@@ -218,7 +218,7 @@ def test_hint_keeps_maml_right() -> None:
     def grad(loss: Tensor, fast: Tensor, **options: Any) -> Any:
         return ring.all_reduce(ring.grad(loss, fast, create_graph=True, **options)[0], "mean")
 
-    with pytest.raises(ArgumentError, match=r"same_loss=False .* already average that gradient"):
+    with pytest.raises(ArgumentError, match=r"same_loss=False if [^;]* averaging this gradient"):
         model.module(x, mean, grad)
     ring.mark_step()
     ring.join(model(x, mean, partial(grad, same_loss=False))).backward()
@@ -275,7 +275,9 @@ def test_copies_that_we_cannot_count(total: Total, same_loss: bool | None) -> No
     ring = Exchange(Ring, RawDDPAdapter())
     u = own_positions(ring)
     energy = total(ring, u**3).log()
-    with pytest.raises(ArgumentError, match=r"Pass same_loss=False.* divide it by n"):
+    with pytest.raises(
+        ArgumentError, match=r"Pass same_loss=False and, [^.]* divide the output by"
+    ):
         ring.grad(energy, u, same_loss=same_loss)
     (gradient,) = ring.grad(energy / 3, u, same_loss=False)
     assert_close(gradient, expected_derivatives()[0].tensor_split(3)[ring.rank])
