@@ -100,7 +100,7 @@ def test_two_passes_through_one_gather(fix: str, rank: int) -> None:
         loss = (losses.sin().sum() + losses.square().sum()) * ring.size
         if fix == "to exchange.grad":
             loss = loss + ring.join(torch.zeros(()))
-            ring.grad(loss, list(ddp.parameters()), retain_graph=True)
+            ring.grad(loss, list(ddp.parameters()), retain_graph=True, same_loss=False)
         ring.join(loss).backward()
 
     reference = Scorer()

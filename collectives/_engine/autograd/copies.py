@@ -1,8 +1,8 @@
 """Keeps an input's gradient from counting an output once for every rank that has a copy of it.
 
 A backward pass differentiates the sum of all ranks' outputs. After ``total = all_reduce(energy)``,
-that sum contains the total n times. DDP divides a parameter's gradient by n, but nothing divides
-the gradient of any other input, such as the positions of atoms.
+that sum contains the total n times. DDP divides a parameter's ``.grad`` by n, but it doesn't divide
+the gradients that ``grad`` returns, such as the forces on atoms.
 
 The graph shows whether an output only depends on an input through a result that multiple ranks got.
 It doesn't show whether they all went on to compute the same output, because labels and other data
@@ -85,8 +85,11 @@ class Copies:
             return
         Copies._checked_pass = backward_pass_id()
         outputs, inputs = running_grad_call(self._thread)
-        # The gradient of the collective's own argument is just its adjoint, as in a unit test.
-        inputs = [x for x in _without_parameters(inputs) if id(x) not in argument_ids]
+        # Other libraries take the gradients of parameters and then average them. The gradient of
+        # the collective's own argument is just its adjoint, as in a unit test.
+        inputs = [
+            x for x in inputs if not isinstance(x, nn.Parameter) and id(x) not in argument_ids
+        ]
         count = max(filter(None, _count_holders(outputs, inputs)), default=0)
         if count > 1:
             hint = "Use exchange.grad."
@@ -111,8 +114,6 @@ def count_copies(
     Raises:
         ArgumentError: If ``same_loss`` is needed but missing, or if we can't count the copies.
     """
-    if same_loss is None:
-        inputs = _without_parameters(inputs)
     if same_loss is False or not inputs or not any(x.has_real_peers for x in communicators):
         return 1
     counts = _count_holders(outputs, inputs, same_loss=same_loss is True)
@@ -133,10 +134,6 @@ def count_copies(
         )
         raise _ambiguity_error(communicators[0], "grad", count, hint)
     return max(count, 1)
-
-
-def _without_parameters(inputs: Sequence[Tensor]) -> list[Tensor]:
-    return [x for x in inputs if not isinstance(x, nn.Parameter)]
 
 
 def _count_holders(

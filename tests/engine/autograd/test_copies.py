@@ -174,15 +174,35 @@ def test_own_energy_with_a_synchronized_mean_needs_no_option(uses_torch: bool) -
 
 
 @pytest.mark.parametrize("uses_torch", [False, True])
-def test_parameter_needs_no_option(uses_torch: bool) -> None:
+def test_averaged_gradient_of_a_parameter(uses_torch: bool) -> None:
     def program(adapter: Adapter) -> Any:
         ring = Exchange(Ring, adapter)
         weight = nn.Parameter(torch.ones((), dtype=torch.float64))
-        grad: Any = torch.autograd.grad if uses_torch else ring.grad
+        grad: Any = torch.autograd.grad if uses_torch else partial(ring.grad, same_loss=False)
         (gradient,) = grad(global_mean(weight * own_positions(ring), ring), weight)
         return ring.all_reduce(gradient, "mean")
 
     assert_close(simulate(3, program), [POSITIONS.mean()] * 3)
+
+
+def test_positions_that_are_a_parameter_ask() -> None:
+    def program(adapter: Adapter, **options: Any) -> Any:
+        ring = Exchange(Ring, adapter)
+        positions = nn.Parameter(own_positions(ring))
+        return ring.grad(ring.all_reduce(positions.pow(3).sum()), positions, **options)[0]
+
+    with pytest.raises(ArgumentError, match=r"3 ranks share.*same_loss=True"):
+        simulate(3, program)
+    assert_close(torch.cat(simulate(3, partial(program, same_loss=True))), 3 * POSITIONS**2)
+
+
+def test_parameter_behind_a_local_loss_needs_no_option() -> None:
+    def program(adapter: Adapter) -> Any:
+        ring = Exchange(Ring, adapter)
+        u = nn.Parameter(own_positions(ring))
+        return ring.grad((u - global_mean(u, ring)).square().sum(), u)[0]
+
+    assert_close(torch.cat(simulate(3, program)), 2 * (POSITIONS - POSITIONS.mean()))
 
 
 def test_outputs_that_differ_are_summed() -> None:
