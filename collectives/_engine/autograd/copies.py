@@ -7,6 +7,10 @@ the gradients that ``grad`` returns, such as the forces on atoms.
 The graph shows whether an output only depends on an input through a result that multiple ranks got.
 It doesn't show whether they all went on to compute the same output, because labels and other data
 aren't in the graph. So in that case, we ask the user.
+
+The copies end at a *split*, which is a collective that gives each rank a different result. For
+example, a mixture of experts gathers all samples, but ``reduce_scatter`` then returns each rank's
+own samples, so no output counts twice.
 """
 
 from __future__ import annotations
@@ -16,6 +20,7 @@ from collections import defaultdict, deque
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+import torch
 from torch import Tensor, nn
 from torch.autograd.graph import get_gradient_edge
 
@@ -39,12 +44,16 @@ COPYING_COLLECTIVES = ("all_reduce", "all_gather", "broadcast")  # All ranks get
 _Holders = frozenset[int]
 _LOCAL: _Holders = frozenset()  # For a value that doesn't come from a collective.
 _COPIES = "collectives.copies"
+_SPLIT = "collectives.split"
 _COMPILED = "collectives.compiled_copies"
 _SEE_DOCS = see_docs("errors.md#same-loss")
 
 
 class Copies:
-    """Marks the results of the collective ``name`` as the same on all of ``ranks``."""
+    """Records whether ``ranks`` all get the same results from the collective ``name``.
+
+    Any name that isn't in ``COPYING_COLLECTIVES`` marks a split.
+    """
 
     _checked_pass = -1
 
@@ -54,21 +63,22 @@ class Copies:
         self.is_gather = name == "all_gather"
         self._communicator = communicator
         self._is_chained = is_chained
+        self._key = _COPIES if name in COPYING_COLLECTIVES else _SPLIT
         self._ranks = ranks
         self._thread = threading.current_thread()
 
-    def mark(self, arguments: Sequence[Tensor], results: Sequence[Tensor]) -> None:
+    def mark(self, arguments: Sequence[Tensor], results: Sequence[Tensor | None]) -> None:
         """Attach this marker to the autograd nodes of the collective's results."""
-        nodes: set[Any] = {x.grad_fn for x in results}
+        nodes: set[Any] = {x.grad_fn for x in results if x is not None}
         for node in nodes - {None}:
-            node.metadata[_COPIES] = self
+            node.metadata[self._key] = self
             # A function has no grad method that we could point to. In backward, the caller is a
             # custom Function that's recomputing its forward pass.
-            if self._is_chained and not inside_backward():
+            if self._key == _COPIES and self._is_chained and not inside_backward():
                 node.register_prehook(partial(self._check_torch_grad, set(map(id, arguments))))
 
     def add_to(self, holders: _Holders) -> _Holders:
-        """Return the ranks that have the same value after this collective and a later one."""
+        """Return the ranks that this collective and a later one over ``holders`` span together."""
         global_ranks = self._communicator.connection.global_ranks
         own = global_ranks[self._communicator.rank]
         offsets = frozenset([global_ranks[rank] - own for rank in self._ranks])
@@ -92,8 +102,19 @@ class Copies:
         ]
         count = max(filter(None, _count_holders(outputs, inputs)), default=0)
         if count > 1:
-            hint = "Use exchange.grad."
+            reasons = _reasons_not_to_divide(create_graph=torch.is_grad_enabled())
+            hint = (
+                "Use exchange.grad or, if a library makes this call, give it"
+                " functional.all_reduce(output, 'mean', group=group, same_loss=True), unless the"
+                f" ranks share the input, {reasons}. In those cases, call the collectives without"
+                " an Exchange, and pass a shared input through functional.all_reduce(x, 'mean')."
+            )
             raise _ambiguity_error(self._communicator, "torch.autograd.grad", count, hint)
+
+
+def mark_split(communicator: Communicator, results: Sequence[Tensor | None]) -> None:
+    """Record that no earlier collective in this group makes ``results`` count more than once."""
+    Copies(communicator, "split", range(communicator.size), is_chained=False).mark([], results)
 
 
 def mark_compiled_copies(node: Any) -> None:
@@ -177,23 +198,28 @@ def _trace(outputs: Sequence[Tensor]) -> Iterator[tuple[Any, _Holders | None]]:
     """
     roots = [get_gradient_edge(x).node for x in outputs if x.requires_grad]
     protect(roots)
-    queue: deque[tuple[Any, _Holders | None, bool]] = deque((x, _LOCAL, False) for x in roots)
+    # Each path also tracks the ranks that its later splits gave different results.
+    queue: deque[tuple[Any, _Holders | None, _Holders, bool]]
+    queue = deque((x, _LOCAL, _LOCAL, False) for x in roots)
     visited = set()
     while queue:
-        node, holders, is_reduced = queue.popleft()
-        if node is None or (node, holders) in visited:
+        node, holders, split, is_reduced = queue.popleft()
+        if node is None or (node, holders, split) in visited:
             continue
-        visited.add((node, holders))
+        visited.add((node, holders, split))
         yield node, holders
         copies = node.metadata.get(_COPIES)
         if _COMPILED in node.metadata:
             holders = None
-        elif copies is not None and holders is not None:
+        elif copies is not None and holders is not None and copies.add_to(split) != split:
             wider = copies.add_to(holders)
             # Between a gather and a sum along another axis, each rank may have used its own data.
             holders = None if copies.is_gather and is_reduced and wider != holders else wider
             is_reduced |= not copies.is_gather
-        queue.extend((parent, holders, is_reduced) for parent, _ in edges_without_tokens(node))
+        if _SPLIT in node.metadata:
+            split = node.metadata[_SPLIT].add_to(split)
+        for parent, _ in edges_without_tokens(node):
+            queue.append((parent, holders, split, is_reduced))
 
 
 def _reasons_not_to_divide(*, create_graph: bool) -> str:
