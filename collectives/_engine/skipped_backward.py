@@ -148,13 +148,12 @@ class _Watch:
         if not is_skipped:
             return
         call = self._call
-        fix = "Use exchange.grad on all ranks"
-        if not self._is_chained:
-            fix = "Send it through an Exchange, and use exchange.grad on all ranks"
+        start = "On all ranks," if self._is_chained else "Send it through an Exchange and"
         raise ExchangeError(
             "an input's gradient would be missing other ranks' contributions, because autograd"
-            f" skipped {self._label or call.plan.operation} {at_rank(call.communicator)}. {fix}. It"
-            " returns the gradients without setting .grad. If you only want the local gradient,"
-            " compute it before the exchange. If no loss uses the result, send x.detach()."
-            f" {see_docs('errors.md#incomplete-gradient')}"
+            f" skipped {self._label or call.plan.operation} {at_rank(call.communicator)}. {start}"
+            " call backward on exchange.join(loss), without inputs= if a rank only receives, or"
+            " replace torch.autograd.grad with exchange.grad. If a library takes the gradient, join"
+            " the output you give it. For just the local gradient, compute it before the exchange"
+            f" or send x.detach(). {see_docs('errors.md#incomplete-gradient')}"
         )

@@ -11,6 +11,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
+from torch.testing import assert_close
 from torch.utils.checkpoint import checkpoint
 
 from adapters.raw_ddp import RawDDPAdapter
@@ -59,7 +60,7 @@ def test_skipped_exchange_raises(size: int, is_async: bool, how: str) -> None:
     if size == 1:
         assert simulate(size, input_gradient, size, how, is_async) == [2]
         return
-    message = rf"skipped .*shift.*test_skipped.py.*rank 0 of {size}.*Use exchange.grad on all ranks"
+    message = rf"skipped .*shift.*test_skipped.py.*rank 0 of {size}.*with exchange.grad"
     with pytest.raises(ExchangeError, match=message):
         simulate(size, input_gradient, size, how, is_async)
 
@@ -249,3 +250,89 @@ def test_logged_broadcast_does_not_affect_the_next_step() -> None:
     with model.no_sync():
         functional.broadcast(model(torch.ones(1)).sum(), 0).item()
         assert torch.autograd.grad(model(torch.ones(1)).sum(), model.module.weight)[0] == 1
+
+
+# ---- following the hint --------------------------------------------------------------------------
+
+SAMPLES = torch.linspace(0.5, 2, 7, dtype=torch.float64)[:, None]
+
+
+def scale() -> nn.Module:
+    layer = nn.Linear(1, 1, bias=False, dtype=torch.float64)
+    nn.init.constant_(layer.weight, 0.7)
+    return layer
+
+
+def loss_after_gather(ring: Exchange, y: Tensor) -> Tensor:
+    """Every rank has a local term, and the root also has a term for the full batch."""
+    gathered = ring.gather(y, 0)
+    return y.square().sum() + (gathered.sum().sin() if ring.rank == 0 else 0)
+
+
+def test_backward_with_inputs_is_told_to_join() -> None:
+    def program(adapter: Adapter) -> None:
+        ring = Exchange(Ring, adapter)
+        model = scale()
+        loss_after_gather(ring, model(SAMPLES)).backward(inputs=[*model.parameters()])
+
+    with pytest.raises(ExchangeError, match=r"\. On all ranks, call backward on exchange.join"):
+        simulate(3, program)
+
+
+@pytest.mark.ranks(3, timeout=60)
+def test_joined_backward_with_inputs_is_averaged_by_ddp(rank: int) -> None:
+    ring = Exchange(Ring, RawDDPAdapter())
+    model = DistributedDataParallel(scale())
+    reference = scale()
+    for _ in range(2):
+        loss = loss_after_gather(ring, model(SAMPLES.tensor_split(3)[rank]))
+        ring.join(loss).backward(inputs=[*model.parameters()])
+        y = reference(SAMPLES)
+        ((y.square().sum() + y.sum().sin()) / 3).backward()
+        assert_close(model.module.weight.grad, reference.weight.grad)
+
+
+def test_pipeline_drops_inputs_because_a_rank_only_receives() -> None:
+    def program(adapter: Adapter, follows_hint: bool) -> Any:
+        ring = Exchange(Ring, adapter)
+        weight = nn.Parameter(torch.tensor([2.0]))
+        loss, _ = stage_loss(ring, ring.rank, weight)
+        if follows_hint:
+            ring.join(loss).backward()
+        else:
+            loss.backward(inputs=[weight])
+        return weight.grad
+
+    with pytest.raises(ExchangeError, match="without inputs= if a rank only receives"):
+        simulate(2, program, False)
+    assert simulate(2, program, True) == [2 * 2 + 3 * 2, 6]
+
+
+def test_library_gets_a_joined_output() -> None:
+    def program(adapter: Adapter, joins: bool) -> Any:
+        ring = Exchange(Ring, adapter)
+
+        def loss(x: Tensor) -> Tensor:
+            output = loss_after_gather(ring, 2 * x)
+            return ring.join(output) if joins else output
+
+        return torch.autograd.functional.jacobian(loss, SAMPLES.tensor_split(3)[ring.rank])
+
+    with pytest.raises(ExchangeError, match="join the output you give it"):
+        simulate(3, program, False)
+    expected = 8 * SAMPLES + 2 * (2 * SAMPLES.sum()).cos()
+    assert_close(torch.cat(simulate(3, program, True)), expected)
+
+
+def test_library_differentiates_a_pipeline_if_the_placeholder_depends_on_its_input() -> None:
+    def program(adapter: Adapter) -> Any:
+        ring = Exchange(Ring, adapter)
+
+        def loss(x: Tensor) -> Tensor:
+            placeholder = torch.zeros(1) + 0 * x.sum()
+            hidden = ring.permute(3 * x if ring.rank == 0 else placeholder, [(0, 1)])
+            return ring.join((x * x if ring.rank == 0 else x * hidden).sum())
+
+        return torch.autograd.functional.jacobian(loss, torch.tensor([2.0]))
+
+    assert simulate(2, program) == [2 * 2 + 3 * 2, 6]
