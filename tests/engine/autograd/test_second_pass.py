@@ -56,6 +56,36 @@ def test_joining_the_result_gives_the_average() -> None:
         assert generator.module.weight.grad == -3
 
 
+@pytest.mark.slow
+@pytest.mark.ranks(2, timeout=120)
+def test_joining_a_compiled_generator_gives_the_average() -> None:
+    ring = Exchange(Ring, RawDDPAdapter())
+    generator = Generator(ring)
+    compiled: Any = torch.compile(generator, backend="aot_eager")
+    ddp = DistributedDataParallel(compiled)
+    gan_step(ring, ring.join(ddp()))
+    assert generator.weight.grad == -3
+
+
+@pytest.mark.ranks(2, timeout=60)
+def test_critic_that_exchanges_a_detached_sample(rank: int) -> None:
+    ring = Exchange(Ring, RawDDPAdapter())
+    generator = DistributedDataParallel(nn.Linear(1, 1, bias=False))
+    critic = torch.full((1,), 2.0, requires_grad=True)
+    fake = generator(torch.tensor([1.0 + rank]))
+    ring.join((critic * ring.shift(fake.detach())).sum()).backward(retain_graph=True)
+    ring.join(-(critic * fake).sum()).backward()
+    assert generator.module.weight.grad == -3
+
+
+@pytest.mark.ranks(2, timeout=60)
+def test_hint_keeps_a_manual_average_right() -> None:
+    ring = Exchange(Ring, RawDDPAdapter())
+    ddp = DistributedDataParallel(Generator(ring))
+    gan_step(ring, ring.join(ddp.module()))
+    assert ring.all_reduce(ddp.module.weight.grad, "mean") == -3
+
+
 @pytest.mark.ranks(2, timeout=60)
 def test_second_pass_under_no_sync_is_local(rank: int) -> None:
     ring = Exchange(Ring, RawDDPAdapter())
