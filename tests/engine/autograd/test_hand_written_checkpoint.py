@@ -89,6 +89,25 @@ def test_all_ranks_repeat_a_call(name: str) -> None:
     assert simulate(2, partial(train, takes_turns=False), hand_written, name) == [[3, 23]] * 2
 
 
+@pytest.mark.parametrize("name", SUMS)
+def test_hint_for_a_checkpoint_in_another_library(name: str) -> None:
+    def program(adapter: Adapter, *, uses_output: bool) -> list[Any]:
+        ring = Exchange(Ring, adapter)
+        total = torch.no_grad()(SUMS[name])
+        gradients = []
+        for step in range(2):
+            x = torch.tensor([10.0 * step + ring.rank + 1], requires_grad=True)
+            y = hand_written(lambda x: total(ring, x) * x, x)
+            loss = (y if step == ring.rank else x).sum()
+            ring.join(loss + 0 * y.sum() if uses_output else loss).backward()
+            gradients.append(x.grad)
+        return gradients
+
+    with pytest.raises(ExchangeMismatch, match=r"can't edit the checkpoint, add 0 \* output.sum"):
+        simulate(2, partial(program, uses_output=False))
+    assert simulate(2, partial(program, uses_output=True)) == [[3, 1], [1, 23]]
+
+
 def test_a_functional_call_and_its_hint() -> None:
     def block(x: Tensor) -> Tensor:
         with torch.no_grad():
