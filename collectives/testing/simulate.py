@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 
@@ -14,9 +14,6 @@ from .._runtime.context import Context, SimulatedContext
 from ..errors import ArgumentError
 from ..exchange import Adapter
 from ._world import SimulatedTransport, Traffic, World
-
-if TYPE_CHECKING:
-    pass
 
 
 @dataclass(frozen=True)

@@ -42,6 +42,7 @@ from .communicate import (
 )
 from .dry_run import is_dry_run
 from .token import (
+    CallbackNode,
     ChainPosition,
     apply_ordered,
     empty_output,
@@ -268,7 +269,8 @@ class _Unwaited:
     def record(self) -> None:
         """Add the stand-in autograd node to the token chain."""
         self.is_joined = True
-        apply_ordered(_UnwaitedNode, self.call.communicator, self, [])
+        state = (self.call.device, self.start_backward)
+        apply_ordered(CallbackNode, self.call.communicator, state, [])
 
     def start_backward(self, token: Tensor) -> None:
         """Tell the peers that this rank has no gradients, without blocking the backward pass."""
@@ -296,20 +298,3 @@ class _Unwaited:
                 "Call wait() on all ranks before calling join() on the loss.",
                 kind=ExchangeError,
             )
-
-
-class _UnwaitedNode(torch.autograd.Function):
-    """Runs the backward of an exchange that this rank never waited for."""
-
-    @staticmethod
-    def forward(ctx: Any, position: ChainPosition, _: Tensor, unwaited: _Unwaited) -> Any:
-        ctx.unwaited = unwaited
-        device = position.backward_device(unwaited.call.device)
-        return position.finish_forward(ctx, [empty_output(device)])
-
-    @staticmethod
-    @short_traceback
-    def backward(ctx: Any, *_: Tensor | None) -> tuple[None, ...]:
-        (token,) = ctx.chain_position.begin_backward(ctx)
-        ctx.unwaited.start_backward(token)
-        return None, None, None
