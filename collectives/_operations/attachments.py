@@ -4,13 +4,18 @@ Attached tensors are just bytes, so they aren't part of any autograd graph. Each
 whether it could do without the exchange, and the ranks only skip it if they all can. Every message
 has this layout, and only the source's has anything after the header::
 
-    can skip, dim, length of the attachment | attachment | description
+    can skip, dim, signature's checksum, attachment length | attachment | description
+
+Without the exchange, the source would never find out that a receiver rejected the description. So
+the source decodes it too, and the checksums tell every rank whether all placeholders match.
 """
 
 from __future__ import annotations
 
 import struct
+import zlib
 from io import BytesIO
+from operator import itemgetter
 from typing import TYPE_CHECKING
 
 import torch
@@ -30,8 +35,10 @@ if TYPE_CHECKING:
     from .primitives import Chunks, Leaves
 
 MAX_ATTACHED_BYTES = 128 * 1024  # For each rank. Above this, the extra copies take too long.
-_HEADER = struct.Struct("<?BI")
-_VOTE_BYTES = 2
+_HEADER = struct.Struct("<?BII")
+_VOTE = slice(0, 2)
+_CHECKSUM = slice(2, 6)
+_LENGTH = slice(6, 10)
 
 
 def can_skip_exchange(tensors: Leaves) -> bool:
@@ -50,26 +57,36 @@ def send_description(
     chunks: Chunks,
     *,
     dim: int,
+    signature: str,
     can_skip: bool,
-) -> tuple[bytes, bytes | None]:
-    """Return ``root``'s description, and this rank's chunk if the ranks can skip the exchange.
+) -> tuple[bytes, bytes | None, bool]:
+    """Send ``root``'s description to every rank, along with that rank's chunk if possible.
 
     Only ``root`` passes a ``description`` and the ``chunks`` for all ranks. If ``dim`` differs
     across ranks, the exchange runs, since only it can tell whether they mean the same dimension.
-    """
-    if not is_small_group(group):
-        return gather_bytes(exchange, call_key, description, group)[root], None
-    can_skip = can_skip and all(map(_can_attach, chunks))
-    messages = []
-    for position in range(len(group.ranks)):
-        data = b"".join(map(memory_of, chunks[position])) if can_skip and chunks else b""
-        messages.append(_HEADER.pack(can_skip, dim % 256, len(data)) + data + description)
-    received = swap_bytes(exchange, call_key, messages, group)
 
-    end = _HEADER.size + int.from_bytes(received[root][_VOTE_BYTES : _HEADER.size], "little")
-    votes = {message[:_VOTE_BYTES] for message in received}
-    attachment = received[root][_HEADER.size : end] if can_skip and len(votes) == 1 else None
-    return received[root][end:], attachment
+    Returns:
+        The description, this rank's chunk if the ranks can skip the exchange, and whether all ranks
+        passed the same pytree ``signature``.
+    """
+    is_small = is_small_group(group)
+    can_skip = can_skip and is_small and all(map(_can_attach, chunks))
+    checksum = zlib.crc32(signature.encode())
+
+    def message_for(position: int) -> bytes:
+        data = b"".join(map(memory_of, chunks[position])) if can_skip and chunks else b""
+        return _HEADER.pack(can_skip, dim % 256, checksum, len(data)) + data + description
+
+    if is_small:
+        messages = list(map(message_for, range(len(group.ranks))))
+        received = swap_bytes(exchange, call_key, messages, group)
+    else:
+        received = gather_bytes(exchange, call_key, message_for(root), group)
+
+    end = _HEADER.size + int.from_bytes(received[root][_LENGTH], "little")
+    can_skip = can_skip and _all_agree(received, _VOTE)
+    attachment = received[root][_HEADER.size : end] if can_skip else None
+    return received[root][end:], attachment, _all_agree(received, _CHECKSUM)
 
 
 def unpack_attachment(
@@ -89,3 +106,7 @@ def unpack_attachment(
 def _can_attach(leaves: Leaves) -> bool:
     is_small = sum([x.nbytes for x in leaves]) <= MAX_ATTACHED_BYTES
     return is_small and all(x.is_cpu for x in leaves) and are_materialized(leaves)
+
+
+def _all_agree(messages: list[bytes], field: slice) -> bool:
+    return len(set(map(itemgetter(field), messages))) == 1

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import json
 import struct
-from collections import defaultdict
+from collections import Counter
 from functools import lru_cache
 from itertools import accumulate, pairwise
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -276,9 +276,7 @@ def check_allocation(
     exchange: ExchangeBase, operation: str, specs: Sequence[Spec], devices: Sequence[torch.device]
 ) -> None:
     """Abort the group if the tensors announced by other ranks could never fit on their devices."""
-    counts: defaultdict[tuple[Spec, torch.device], int] = defaultdict(int)
-    for kind in zip(specs, devices, strict=True):  # A state dict has few distinct shapes.
-        counts[kind] += 1
+    counts = Counter(zip(specs, devices, strict=True))  # A state dict has few distinct shapes.
     for spec, _ in counts:
         if not _is_possible_shape(spec.shape):
             problem = f"another rank announced a tensor with an impossible shape, {spec.shape[:8]}"

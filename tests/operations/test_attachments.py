@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any
 
 import pytest
 import torch
+import torch.distributed as dist
 from torch import Tensor
 from torch.testing import assert_close
 from torch.utils.checkpoint import checkpoint
 
+from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring
 from collectives._engine import byte_strings
 from collectives._operations import attachments
@@ -102,3 +105,71 @@ def test_envelope_that_ends_inside_a_message_is_rejected(monkeypatch: pytest.Mon
     monkeypatch.setattr(byte_strings, "bytearray", lambda _: bytearray(b"\x7f" * 9), raising=False)
     with pytest.raises(ExchangeError, match="malformed description"):
         run(2, CALLS["all_reduce"])
+
+
+@dataclass
+class Batch:
+    x: Any
+
+
+def errors_of(size, call):
+    def program(ring):
+        try:
+            call(ring)
+        except ExchangeError as error:
+            return str(error)
+        return ""
+
+    return run(size, program)
+
+
+@pytest.mark.parametrize("name", ["broadcast", "scatter"])
+@pytest.mark.parametrize("size", [2, 3, 9])
+@pytest.mark.parametrize("x", [torch.ones(9), "no tensors"], ids=["tensor", "value"])
+@pytest.mark.parametrize("wrong", [None, Batch(None)], ids=["missing", "different"])
+def test_every_rank_raises_if_one_has_the_wrong_placeholder(name, size, x, wrong):
+    def call(ring):
+        return getattr(ring, name)(wrong if ring.rank == 1 else Batch(x), 0)
+
+    for error in errors_of(size, call):
+        assert "sender's pytree is Batch" in error
+        assert "Pass a placeholder" in error
+
+
+def test_source_rejects_a_shape_that_the_receivers_reject():
+    errors = errors_of(2, lambda ring: ring.broadcast(torch.empty(0, 2**57), 0))
+    assert all("impossible shape" in error for error in errors)
+
+
+@pytest.mark.parametrize("size", [3, 9])
+def test_placeholders_only_have_to_match_for_a_custom_container(size):
+    def program(ring):
+        x = torch.arange(ring.rank + 2.0)
+        assert ring.broadcast(Batch(x), 0).x.tolist() == [0, 1]
+        assert size == 9 or ring.stats()["exchanges"] == 1
+        placeholder = [{"x": x}, None, Batch(x)][ring.rank % 3]
+        assert ring.broadcast(placeholder, 0)["x"].tolist() == [0, 1]
+
+    run(size, program)
+
+
+@pytest.mark.parametrize("shapes", ["discover", "same"])
+@pytest.mark.parametrize("size", [1, 2, 9])
+def test_source_gets_a_copy_of_its_values(shapes, size):
+    def program(ring):
+        rows = [[1], [2]]
+        result = ring.broadcast(rows, 0, shapes=shapes)
+        assert result == rows
+        assert result[0] is not rows[0]
+
+    run(size, program)
+
+
+@pytest.mark.ranks(2, 3)
+def test_all_ranks_can_fall_back_to_pytorch(rank):
+    ring = Exchange(Ring(), RawDDPAdapter())
+    objects = [None if rank else Batch(torch.arange(3))]
+    with pytest.raises(ExchangeError, match="Pass a placeholder"):
+        _ = ring.broadcast(objects[0], 0)
+    dist.broadcast_object_list(objects, 0)
+    assert objects[0].x.tolist() == [0, 1, 2]

@@ -26,7 +26,7 @@ from collectives._operations import collective_call, host_values
 from collectives._operations.pytrees import discovery, send
 from collectives._operations.pytrees.encoding import decode, encode
 from collectives._operations.pytrees.flatten import flatten, unflatten
-from collectives.errors import ArgumentError, ExchangeError, ExchangeMismatch, PeerLost
+from collectives.errors import ArgumentError, ExchangeError, ExchangeMismatch
 from collectives.testing import Simulation, simulate
 from tests.support import accelerator
 from tests.support.docs import advises
@@ -600,12 +600,11 @@ def test_bad_description_is_rejected_before_anything_is_allocated(
 
 
 @pytest.mark.ranks(2, 3)
-def test_sender_of_a_bad_description_fails_too(rank: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sender_of_a_bad_description_fails_too(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(collective_call, "encode_tree", lambda *_: BAD_DESCRIPTIONS["petabytes"][0])
     ring = Exchange(Ring, RawDDPAdapter())
-    with pytest.raises(ExchangeError if rank else PeerLost, match="GiB"):
-        # The first call is complete once a small tensor has been sent with its description.
-        ring.broadcast(ring.broadcast(torch.ones(2), 0), 0)
+    with pytest.raises(ExchangeError, match="GiB"):
+        _ = ring.broadcast(torch.ones(2), 0)
 
 
 @pytest.mark.parametrize("operation", ["all_gather", "all_to_all"])
