@@ -135,6 +135,33 @@ def test_numpy_scalars_arrive_as_python_values() -> None:
         exchange.all_to_all(tree[1])
 
 
+FOREIGN_ARRAYS = [np.arange(2, dtype=np.dtype(code).newbyteorder()) for code in "fq"]
+if np.dtype(np.longdouble) != np.float64:
+    FOREIGN_ARRAYS += [np.arange(2, dtype=np.longdouble), np.arange(2, dtype=np.clongdouble)]
+
+
+@pytest.mark.parametrize("leaf", [np.timedelta64(3, "s"), np.timedelta64(3, "ns"), *FOREIGN_ARRAYS])
+@pytest.mark.parametrize("operation", ["shift", "all_gather", "all_reduce"])
+def test_numpy_data_that_pytorch_cannot_represent_is_rejected(operation, leaf):
+    def program(adapter):
+        call = getattr(Exchange(Ring, adapter), operation)
+        with pytest.raises(ArgumentError, match=r"got (timedelta64|ndarray) at tree\[0"):
+            _ = call([leaf])
+        return call([leaf.astype(np.complex128)[None]])[0]
+
+    for result in simulate(2, program):
+        factor = 2 if operation == "all_reduce" else 1
+        assert np.array_equal(result[0], factor * leaf.astype(np.complex128))
+
+
+@pytest.mark.parametrize("code", "?bhilqpBHILQPefdFD")
+def test_arrays_of_every_dtype_that_pytorch_has(code):
+    array = np.arange(2).astype(code)
+    for result in simulate(2, lambda adapter: Exchange(Ring, adapter).shift(array)):
+        assert result.dtype == array.dtype
+        assert np.array_equal(result, array)
+
+
 @dataclasses.dataclass
 class Sample:
     x: Tensor
