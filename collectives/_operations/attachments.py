@@ -24,7 +24,13 @@ from .._engine.arguments import are_materialized
 from .._protocol.transport import memory_of
 from .._utils.torch_internals import forward_ad_active, is_plain_eager
 from .._utils.torch_internals.checkpoints import current_reentrant_checkpoint
-from .host_values import gather_bytes, is_small_group, reject_metadata, swap_bytes
+from .host_values import (
+    MAX_MESSAGE_BYTES,
+    gather_bytes,
+    is_small_group,
+    reject_metadata,
+    swap_bytes,
+)
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -70,7 +76,9 @@ def send_description(
         passed the same pytree ``signature``.
     """
     is_small = is_small_group(group)
-    can_skip = can_skip and is_small and all(map(_can_attach, chunks))
+    # An attachment must not push a description that's within the size limit over it.
+    has_room = len(description) < MAX_MESSAGE_BYTES // 2
+    can_skip = can_skip and is_small and has_room and all(map(_can_attach, chunks))
     checksum = zlib.crc32(signature.encode())
 
     def message_for(position: int) -> bytes:

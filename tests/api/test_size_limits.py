@@ -257,3 +257,13 @@ def test_values_at_the_limit() -> None:
     overhead = len(encode_values(["x" * 2**20])) - 2**20
     text = "x" * (MAX_MESSAGE_BYTES - overhead)
     assert on_three_ranks(MOVES["shift"], text) == [text] * 3
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["broadcast", "scatter"])
+def test_a_small_tensor_does_not_count_toward_the_limit(name):
+    tree = {"x": torch.arange(3072.0), "text": "x" * (MAX_MESSAGE_BYTES - 1000)}
+    chunks = tree["x"].chunk(3) if name == "scatter" else [tree["x"]] * 3
+    for result, chunk in zip(on_three_ranks(CALLS[name], tree), chunks, strict=True):
+        assert result["x"].equal(chunk)
+        assert result["text"] == tree["text"]
