@@ -282,6 +282,62 @@ def test_list_with_one_tensor_per_rank_is_rejected(call: str) -> None:
         run("y = ring." + call.format(argument))
 
 
+@pytest.mark.parametrize("call", ["all_to_all({})", "reduce_scatter({})", "scatter({}, 2)"])
+def test_list_of_uneven_chunks_is_rejected(call):
+    with pytest.raises(ArgumentError, match="each of the 3 tensors"):
+        run("y = ring." + call.format("list(torch.ones(4, 4).tensor_split(3))"))
+    if not call.startswith("scatter"):
+        with pytest.raises(ArgumentError, match="each of the 3 tensors"):
+            run("y = ring." + call.format("list(torch.ones(4, 4).tensor_split(3, dim=1))"))
+
+
+ROWS = torch.arange(144.0).view(12, 12)
+NOT_PORTS = {
+    "dtypes": ([ROWS, ROWS.long()], {}),
+    "ndim": ([ROWS, ROWS[:, 0]], {}),
+    "dim": ([ROWS, -ROWS], {"dim": 1}),
+    "nested": ([ROWS, (-ROWS,)], {}),
+}
+
+
+@pytest.mark.parametrize("size", [1, 2, 3])
+@pytest.mark.parametrize("case", [*NOT_PORTS, "sizes"])
+@pytest.mark.parametrize("name", ["all_to_all", "reduce_scatter", "scatter"])
+def test_list_that_cannot_be_a_port_is_split_like_a_tuple(name, case, size):
+    tensors, options = NOT_PORTS.get(case, ([ROWS, -ROWS], {"sizes": [12 // size] * size}))
+
+    def program(adapter):
+        call = partial(getattr(Exchange(Ring, adapter), name), **options)
+        if name == "scatter":
+            call = partial(call, src=0)
+        torch.testing.assert_close(call(tensors), call(tuple(tensors)), rtol=0, atol=0)
+
+    simulate(size, program)
+
+
+@pytest.mark.parametrize("size", [2, 3])
+@pytest.mark.parametrize("targets", [torch.arange(12), ROWS[:, :1]], ids=["classes", "regression"])
+def test_scatter_splits_a_dataloader_batch(size, targets):
+    batch = torch.utils.data.default_collate(list(zip(ROWS, targets, strict=True)))
+    results = simulate(size, lambda adapter: Exchange(Ring, adapter).scatter(batch, 0))
+    for rank, result in enumerate(results):
+        torch.testing.assert_close(result, [x.chunk(size)[rank] for x in batch], rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("size", [2, 3, 4])
+@pytest.mark.parametrize(("dim", "cat_dim"), [(1, 0), (0, 1)])
+def test_all_to_all_reshards_a_list_of_queries_keys_and_values(size, dim, cat_dim):
+    full = [ROWS, ROWS + 1, ROWS + 2]
+
+    def program(adapter):
+        ring = Exchange(Ring, adapter)
+        result = ring.all_to_all([x.chunk(size, cat_dim)[ring.rank] for x in full], dim, cat_dim)
+        expected = [x.chunk(size, dim)[ring.rank] for x in full]
+        torch.testing.assert_close(result, expected, rtol=0, atol=0)
+
+    simulate(size, program)
+
+
 def test_concatenating_the_list_sends_one_tensor_to_each_rank() -> None:
     def tensors_of(rank: int) -> list[Tensor]:
         return [torch.arange(count) + 10.0 * rank + count for count in (3, 1, 2)]
