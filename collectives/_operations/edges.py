@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import math
+import operator
 from collections.abc import Sequence
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -81,6 +83,43 @@ def _check_step(operation: str, schedule: Schedule, step: int | None) -> int:
         )
     step = check_int(operation, "step", step, low=0)
     return step % schedule.period
+
+
+def check_stride(endpoint: Endpoint, operation: str, step: Any, tensors_key: object) -> None:
+    """Raise if ``step`` keeps skipping graphs that the ranks need in order to mix.
+
+    A single jump is fine, e.g. after loading a checkpoint, so the stride has to occur twice in a
+    row. Calls with different values of ``tensors_key`` are tracked separately.
+    """
+    schedule = endpoint.topology
+    if not isinstance(schedule, Schedule):
+        return
+    step = operator.index(step)
+    last_step, last_stride = endpoint.schedule_steps.get(tensors_key, (step, 0))
+    stride = step - last_step
+    if stride == last_stride > 1:
+        spacing = math.gcd(stride, schedule.period)  # Between the graphs that this stride reaches.
+        first = step % spacing
+        if spacing > 1 and _count_groups(schedule, first, spacing) > _count_groups(schedule, 0, 1):
+            raise rank_error(
+                endpoint.communicator,
+                operation,
+                f"step keeps advancing by {stride}, which skips some of the Schedule's"
+                f" {schedule.period} graphs, so some ranks would never mix",
+                "To use every graph, pass the number of earlier rounds for these tensors (0, 1, 2,"
+                " ...) as step. To only use some, put those in a separate Schedule.cycle.",
+                kind=TopologyError,
+            )
+    # Repeating a step, e.g. once for each layer, doesn't change the stride.
+    endpoint.record_schedule_step(tensors_key, step, stride or last_stride)
+
+
+@lru_cache(maxsize=64)
+def _count_groups(schedule: Schedule, first: int, spacing: int) -> int:
+    """Return how many separate values the ranks converge to with ``graphs[first::spacing]``."""
+    matrix = Schedule.cycle(schedule.graphs[first::spacing]).mixing_matrix()
+    laplacian = np.diag(matrix.sum(axis=1)) - matrix  # Has one zero eigenvalue for each group.
+    return schedule.size - int(np.linalg.matrix_rank(laplacian, tol=1e-9))
 
 
 @lru_cache(maxsize=1024)

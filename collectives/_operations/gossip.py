@@ -31,7 +31,7 @@ from .host_values import CallKey, gather_integers
 if TYPE_CHECKING:
     from .._engine.base import ExchangeBase
     from ..topology import Topology
-from .edges import Weights, check_floating, plan_step, send_to_all, weighted_sum
+from .edges import Weights, check_floating, check_stride, plan_step, send_to_all, weighted_sum
 
 _Params = Module | Iterable[Tensor]
 _Groups = Sequence[Sequence[Tensor]]  # The parameters, grouped by dtype.
@@ -66,7 +66,8 @@ def gossip_(
 
     Raises:
         TopologyError: If a rank's weights don't sum to one, a graph without ``weights`` wouldn't
-            preserve the mean, or the topology is a Schedule and ``step`` is missing.
+            preserve the mean, or the topology is a Schedule and ``step`` is missing or keeps
+            skipping graphs that the ranks need in order to mix.
         ArgumentError: If a tensor can't be averaged in place (e.g. because ranks share its memory),
             or if DDP already averages its gradient. With a Trainer or Fabric, call
             :func:`~collectives.independent_replicas` first.
@@ -91,6 +92,7 @@ def gossip_(
         signature = _signature(params, groups)
         plan, weights = plan_step(self._endpoint, "gossip_", step, signature)
         _check_mixing(self.topology)
+        check_stride(self._endpoint, "gossip_", step, signature)
 
         buckets = [_to_bucket(group) for group in groups]
         received = send_to_all(self, plan, buckets)
