@@ -137,8 +137,8 @@ def _reject_lost_gradient(operation: str, group: ProcessGroup | None, *tensors: 
             find_exchange(group, *tensors),
             operation,
             "this function isn't differentiable, but it got a tensor that requires grad",
-            f"To get the receiving rank's gradient, use {operation}_with_grad. To drop that"
-            " gradient, as open_clip's function does, detach the tensor.",
+            f"To get the receiving rank's gradient, use {operation}_with_grad; to keep dropping it,"
+            " as open_clip's function does, detach the tensor.",
         )
 
 

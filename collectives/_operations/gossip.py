@@ -309,6 +309,7 @@ def _check_mixing(topology: Topology) -> None:
             raise TopologyError(
                 "gossip_: the ranks would not converge to their mean, because this graph's default"
                 f" weights count rank {influence.argmax()}'s value {influence.max():.3g} times in"
-                " each step. Use graph.metropolis() if the graph is undirected. Otherwise, or if"
-                " you want a weighted mean, pass weights= to Graph."
+                " each step. For the mean, use graph.metropolis() if the graph is undirected; to"
+                " keep the weighted mean, pass Graph weights=[1 / (1 + len(graph.sources(dst))) for"
+                " _, dst in graph.edges]."
             )

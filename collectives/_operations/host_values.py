@@ -332,7 +332,8 @@ def _check_local_length(exchange: ExchangeBase, operation: str, message: bytes) 
             operation,
             f"a pytree's Python values and description are limited to {MAX_MESSAGE_BYTES} bytes,"
             f" but this one needs {len(message)}",
-            "Convert long lists of numbers with np.array, since arrays have no such limit.",
+            "Convert long lists of numbers with np.array, since arrays have no such limit. Split"
+            " other values, such as text, across multiple calls.",
         )
 
 

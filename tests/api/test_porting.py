@@ -391,7 +391,7 @@ def test_root_is_rejected_if_pytorch_would_pick_another_member(
         if first == 0:
             assert call(1, group=given).equal(in_pytorch(2))
             continue
-        hint = rf"group_{keyword}=dist.get_group_rank\(group, 1\) .* group_{keyword}=1"
+        hint = rf"Pass group_{keyword}=1 [^.]* group_{keyword}=dist.get_group_rank\(group, 1\)"
         with pytest.raises(ArgumentError, match=hint):
             call(1, group=given)
         fixed = {f"group_{keyword}": dist.get_group_rank(group, 1)}
