@@ -23,7 +23,6 @@ from .._utils.reporting import rank_error, see_docs
 from .._utils.tracebacks import short_traceback
 from .._utils.values import Arguments, format_arguments
 from ..errors import TopologyError
-from ..topology import Schedule
 from ..topology.graph import WEIGHT_TOLERANCE
 from .collective import all_gather, all_to_all
 from .host_values import CallKey, gather_integers
@@ -290,10 +289,7 @@ def _signature(params: _Params, groups: _Groups) -> Arguments:
 @lru_cache(maxsize=64)
 def _check_mixing(topology: Topology) -> None:
     """Raise if a mixing matrix isn't row stochastic, or if default weights change the mean."""
-    graphs: Sequence[Topology] = [topology]
-    if isinstance(topology, Schedule):
-        graphs = topology.graphs
-    for graph in graphs:
+    for graph in topology._all_graphs():
         row_sums = graph.mixing_matrix().sum(axis=1)
         for rank, total in enumerate(row_sums):
             if abs(total - 1) > WEIGHT_TOLERANCE:
@@ -304,7 +300,7 @@ def _check_mixing(topology: Topology) -> None:
                     " e.g. for push-sum, call neighbor_all_reduce under torch.no_grad(), and copy_"
                     " its results into your tensors."
                 )
-        if graph.to_graph().weights is None and not graph.is_doubly_stochastic():
+        if graph.weights is None and not graph.is_doubly_stochastic():
             influence = graph.mixing_matrix().sum(axis=0)
             raise TopologyError(
                 "gossip_: the ranks would not converge to their mean, because this graph's default"

@@ -133,10 +133,11 @@ class Topology(ABC):
         title = repr(self)
         if len(title) >= 40:
             title = type(self).__name__
-        panels = [set(graph.edges) for graph in self._graphs_to_plot()]
+        panels = [set(graph.edges) for graph in self._all_graphs()]
         return plot_edges(title, self.size, panels, columns=self._grid_columns(), ax=ax)
 
-    def _graphs_to_plot(self) -> list[Graph]:
+    def _all_graphs(self) -> list[Graph]:
+        """Return the graph for each step in a period. Only a ``Schedule`` has more than one."""
         return [self.to_graph()]
 
     def _grid_columns(self) -> int | None:

@@ -124,7 +124,7 @@ class Schedule(Topology):
             f"{self!r} has a different graph at each step. Use schedule[step] to pick one."
         )
 
-    def _graphs_to_plot(self) -> list[Graph]:
+    def _all_graphs(self) -> list[Graph]:
         return list(self.graphs)
 
     def _key(self) -> tuple[object, ...]:
