@@ -32,6 +32,7 @@ def rank_local(
     samples: Literal["split", "same", "own"] | None = None,
     axis: str | None = None,
     dims: Mapping[str, int] | None = None,
+    allow_mixed_steps: bool = False,
 ) -> RankLocalParameters:
     """Mark parameters as rank-local, so that each rank keeps its own version of them.
 
@@ -85,6 +86,9 @@ def rank_local(
         dims: Identifies rank-local tensors that are slices of one larger tensor, in rank order.
             Maps each name to the dimension it's split along, e.g. ``{"head": 0}``. Like ``names``,
             the keys can be patterns.
+        allow_mixed_steps: Whether to load a checkpoint that was saved after an exception had
+            stopped the ranks at different steps. By default, that raises a ``CheckpointError``,
+            because the resumed run wouldn't match an uninterrupted one.
 
     Returns:
         An object for clipping and saving in a custom training loop. It's also available as
@@ -136,7 +140,15 @@ def rank_local(
             " parameter is tiled along multiple dimensions, use FSDP2 instead of rank_local and"
             " DDP: store it as a DTensor and read it with collectives.nn.local_shard."
         ) from None
-    selection = Selection(module, names, axis, independent=False, samples=samples, dims=dims)
+    selection = Selection(
+        module,
+        names,
+        axis,
+        independent=False,
+        samples=samples,
+        dims=dims,
+        allow_mixed_steps=allow_mixed_steps,
+    )
     return _mark_module(selection, exchange, init_sync=False)
 
 
@@ -146,6 +158,7 @@ def independent_replicas(
     *,
     axis: str | None = None,
     init_sync: bool | None = None,
+    allow_mixed_steps: bool = False,
 ) -> RankLocalParameters:
     """Train a separate model on each rank.
 
@@ -160,8 +173,8 @@ def independent_replicas(
     them.
 
     If one rank raises an exception, the other replicas may be one step ahead of it. If you save at
-    that point, the checkpoint stores each replica's own weights along with rank 0's step count, and
-    you get a warning.
+    that point, the checkpoint stores each replica's own weights along with rank 0's step count. You
+    get a warning, and need ``allow_mixed_steps=True`` to resume from that file.
 
     Args:
         module: See :func:`rank_local`.
@@ -172,6 +185,7 @@ def independent_replicas(
             resumed from a checkpoint since this call. If False, each replica keeps its own weights.
             The default behaves like False, but raises an error if the weights differ and you
             haven't seeded PyTorch.
+        allow_mixed_steps: See :func:`rank_local`.
 
     Returns:
         An object for saving checkpoints in a custom training loop. It's also available as
@@ -193,9 +207,10 @@ def independent_replicas(
 
     Source: Douillard et al., "DiLoCo: Distributed Low-Communication Training", 2023.
     """
-    return _mark_module(
-        Selection(module, ("*",), axis, independent=True), exchange, init_sync=init_sync
+    selection = Selection(
+        module, ("*",), axis, independent=True, allow_mixed_steps=allow_mixed_steps
     )
+    return _mark_module(selection, exchange, init_sync=init_sync)
 
 
 def _mark_module(
@@ -332,7 +347,8 @@ class RankLocalParameters:
             The checkpoint's remaining entries, such as a step number.
 
         Raises:
-            CheckpointError: If the checkpoint can't be split across the current ranks.
+            CheckpointError: If the checkpoint can't be split across the current ranks, or its
+                shards are from different steps (see ``allow_mixed_steps`` in :func:`rank_local`).
         """
         options = {"weights_only": weights_only}
         checkpoint = read_local_checkpoint(self._local_state, path, state, read_file, options)

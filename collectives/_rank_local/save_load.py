@@ -43,6 +43,8 @@ if TYPE_CHECKING:
     from .resharding import Scope
     from .state import RankLocalState
 
+_MIXED_STEPS = "mixed_steps"  # A key in the file's metadata.
+
 
 def write_checkpoint(
     local_state: RankLocalState,
@@ -51,7 +53,8 @@ def write_checkpoint(
     state: Mapping[str, Any],
     write: Callable[[Checkpoint, Path], object],
     *,
-    step: int = 0,
+    step: int | None = None,
+    is_interrupted: bool = False,
 ) -> None:
     """Save every rank's checkpoint to a single file.
 
@@ -62,7 +65,8 @@ def write_checkpoint(
         state: Maps each checkpoint key to the module, optimizer or list of optimizers that its
             value came from. Use ``None`` for keys that are known not to contain weights.
         write: The function that writes the file.
-        step: How many optimizer steps this rank has taken, if known.
+        step: How many optimizer steps this rank has taken. By default, we ask its optimizers.
+        is_interrupted: Whether an exception ended training, even if it's no longer being handled.
     """
     world = local_state.control_exchange
     sync_despite_failure(world, "save_checkpoint")
@@ -73,24 +77,44 @@ def write_checkpoint(
     local_state.weights.check_shard_id(local_state.weights.shard_id, resharder.placement)
     named = _name_parameters(local_state, resharder, checkpoint, state)
     full = gather_full_checkpoint(world, resharder, named, _find_scopes(local_state, state))
-    finish = partial(write, full, path)
-    run_on_all_ranks(world, "save_checkpoint", finish if world.rank == 0 else dict, CheckpointError)
-    is_handling = sys.exc_info()[0] is not None
-    steps, handling = gather_integers(world, CallKey("save_checkpoint"), [step, is_handling])
-    if len(set(steps)) == 1:
-        try:  # Check only after writing, so that an error doesn't cost the user the checkpoint.
-            local_state.check_drift(f", and {path} was saved with only rank 0's values")
-        except ExchangeMismatch as error:
-            if not any(handling):
-                raise
-            # After an exception, some ranks may just be a step ahead. Don't mask that exception.
-            if world.rank == 0:
-                warnings.warn(str(error), stacklevel=1)
-    elif world.rank == 0:
-        warnings.warn(
+    has_failed = is_interrupted or sys.exception() is not None
+    (failed,) = gather_integers(world, CallKey("save_checkpoint"), [has_failed])
+    try:
+        if any(failed):  # Otherwise, step counts may differ by design, e.g. across replicas.
+            _check_same_step(world, path, _count_steps(state) if step is None else step)
+        local_state.check_drift(f", and {path} was saved with only rank 0's values")
+    except ExchangeMismatch as error:
+        if not any(failed):
+            raise
+        # Some ranks got further than others. Don't mask the exception that stopped them.
+        if world.rank == 0:
+            state_dict_metadata(full)[""][_MIXED_STEPS] = True
+            warnings.warn(str(error), stacklevel=1)
+    finally:  # An error in these checks must not cost the user the checkpoint.
+        finish: Callable[[], object] = partial(write, full, path) if world.rank == 0 else dict
+        run_on_all_ranks(world, "save_checkpoint", finish, CheckpointError)
+
+
+def _count_steps(state: Mapping[str, Any]) -> int | None:
+    """Return the optimizers' highest step count, or ``None`` if they don't keep one, like SGD."""
+    counts = [
+        int(fields["step"])
+        for owner in state.values()
+        if isinstance(owner, Optimizer)
+        for fields in owner.state.values()
+        if isinstance(fields, dict) and "step" in fields
+    ]
+    return max(counts, default=None)
+
+
+def _check_same_step(world: Exchange, path: Path, step: int | None) -> None:
+    """Raise an error on all ranks if those that know their step count disagree about it."""
+    steps = set(gather_json(world, CallKey("save_checkpoint"), step, int | None)) - {None}
+    if len(steps) > 1:
+        raise ExchangeMismatch(
             f"save_checkpoint: the ranks were interrupted after {min(steps)} to {max(steps)}"
-            f" optimizer steps, so the shards in {path} are not all from the same step.",
-            stacklevel=1,
+            f" optimizer steps, so the shards in {path} are not all from the same step. You'll need"
+            " allow_mixed_steps=True to resume from it."
         )
 
 
@@ -123,6 +147,17 @@ def read_local_checkpoint(
     def load() -> Checkpoint:
         full = read(chosen, **options)
         check_file_version(full, chosen)
+        is_mixed = _MIXED_STEPS in state_dict_metadata(full).get("", {})
+        if is_mixed and not local_state.selection.allow_mixed_steps:
+            raise rank_error(
+                world,
+                "load_checkpoint",
+                f"{chosen} was saved after an exception, when the ranks had different step counts"
+                " or shared parameters",
+                "Load an earlier checkpoint. To use this one anyway, pass allow_mixed_steps=True to"
+                f" {local_state.operation}, but the result won't match an uninterrupted run.",
+                kind=CheckpointError,
+            )
         is_another_replicas = chosen not in (str(path), paths[leader])
         if is_another_replicas and not any(map(is_by_shard, pytree.tree_leaves(full, is_by_shard))):
             raise FileNotFoundError(path)  # Rank 0's file doesn't contain this rank's replica.

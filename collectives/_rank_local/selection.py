@@ -58,6 +58,7 @@ class Selection:
         independent: Whether each shard is a full model with its own loss.
         samples: Which samples the ranks need: ``"split"``, ``"same"`` or ``"own"``.
         dims: Maps patterns for sliced tensors to the dimension they're split along.
+        allow_mixed_steps: Whether to load a checkpoint whose shards are from different steps.
     """
 
     module: nn.Module
@@ -66,6 +67,7 @@ class Selection:
     independent: bool
     samples: str = "own"
     dims: Mapping[str, int] = field(default_factory=dict)
+    allow_mixed_steps: bool = field(default=False, compare=False)  # A later call may change it.
 
     def __getstate__(self) -> dict[str, Any]:
         """Leave the cached index out of pickles."""

@@ -735,7 +735,12 @@ def check_exception(rank: int, size: int, folder: Path, **options: Any) -> None:
                     assert_same(saved["state_dict"][key], parameter)
         resumed = Module(job)
         trainer = make_trainer(max_steps=8, **options | {"enable_checkpointing": False})
-        trainer.fit(resumed, loader(rank), ckpt_path=folder / name / "on_exception.ckpt")
+        resume = partial(trainer.fit, resumed, loader(rank), ckpt_path=savers[1].ckpt_path)
+        if job.is_independent:
+            with pytest.raises(CheckpointError, match="allow_mixed_steps=True to independent_rep"):
+                resume()
+            independent_replicas(resumed, resumed.exchange, allow_mixed_steps=True)
+        resume()
         assert trainer.global_step == 8
 
 
