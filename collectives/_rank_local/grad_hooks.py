@@ -132,6 +132,7 @@ class GradHooks:
         # Training progress.
         self._step = _OptimizerStep()
         self._step_count = 0
+        self._is_mid_step = False  # Whether DDP's last forward pass ran under no_sync.
         self._queued_pass: int | None = None  # The last backward pass we queued a callback for.
 
         communicator = exchange._endpoint.communicator
@@ -217,6 +218,9 @@ class GradHooks:
         if ddp.module is module or wraps_compiled_model:
             self._selection.hide_future_buffers(ddp)
             self._handles.append(ddp.register_forward_pre_hook(hook, with_kwargs=True))
+            # In a custom loop, the first forward pass is already running, so the hook misses it.
+            self._step.is_accumulating = not ddp.require_backward_grad_sync
+            self._is_mid_step = self._step.is_accumulating
 
     def check_samples(self, batch: object) -> None:
         """Compare the first batch across ranks. See :func:`compare_batches`."""
@@ -229,9 +233,15 @@ class GradHooks:
         self._step.has_run_forward = True
 
     def start_step(self, *, is_accumulating: bool) -> None:
-        """Record a DDP forward pass in grad mode. All ranks run DDP's forward together."""
+        """Record a DDP forward pass in grad mode. All ranks run DDP's forward together.
+
+        We only look for drift before an optimizer step's first pass. Between its passes, the ranks
+        may perturb the shared parameters and then restore them, as in sharpness-aware minimization.
+        """
         self._step.is_accumulating = is_accumulating
-        if not is_accumulating:
+        is_first_pass = not self._is_mid_step
+        self._is_mid_step = is_accumulating
+        if is_first_pass:
             self._step_count += 1
             count = self._step_count
             is_due = count <= _DRIFT_CHECK_STEPS or count % _DRIFT_CHECK_INTERVAL == 0

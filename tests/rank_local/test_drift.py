@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +17,7 @@ from torch.nn.parallel import DistributedDataParallel
 from adapters.fabric import FabricAdapter
 from adapters.lightning import LightningAdapter, RankLocalStrategy
 from adapters.raw_ddp import RawDDPAdapter
-from collectives import Adapter, Exchange, Ring, rank_local, read_checkpoint
+from collectives import Adapter, Exchange, Mesh, Ring, rank_local, read_checkpoint
 from collectives._rank_local import grad_hooks
 from collectives.errors import ExchangeMismatch
 from collectives.testing import simulate
@@ -119,6 +120,70 @@ def test_clipping_that_keeps_the_ranks_in_sync_runs(rank: int) -> None:
         nn.utils.clip_grad_value_(model.parameters(), CLIP)
         optimizer.step()
         optimizer.zero_grad()
+
+
+@pytest.mark.ranks(2, timeout=100)
+def test_clipping_by_one_ranks_norm_raises_with_accumulation(rank):
+    trainer = make_trainer(accumulate_grad_batches=2)
+    with pytest.raises(ExchangeMismatch, match=CLIPPING):
+        trainer.fit(Clipping(EXPERTS), loader(rank))
+    assert trainer.global_step == 1
+
+
+# ---- temporary perturbations ---------------------------------------------------------------------
+
+
+def sharpness_aware_pass(net, forward, no_sync=nullcontext, *, restores=True):
+    """Add the gradient at a point that's uphill on this rank's batch."""
+    with no_sync():
+        forward().backward()
+    original = copy.deepcopy(net.state_dict())
+    with torch.no_grad():
+        for x in net.parameters():
+            x.add_(0.05 * x.grad.sign())
+    net.zero_grad()
+    forward().backward()
+    if restores:
+        net.load_state_dict(original)
+
+
+def train_sharpness_aware(rank, shards, **options):
+    net = nn.Sequential(linear(0), linear(1 + rank % shards))
+    grid = Exchange(Mesh((-1, shards), axes=("data", "expert")), RawDDPAdapter())
+    rank_local(net, grid, "1", samples="split", axis="expert")
+    ddp = DistributedDataParallel(net)
+    optimizer = adam(net.parameters())
+    for x in batches(rank):
+        sharpness_aware_pass(net, lambda x=x: ddp(x).square().mean(), ddp.no_sync, **options)
+        optimizer.step()
+        optimizer.zero_grad()
+    return net
+
+
+@pytest.mark.ranks(3, timeout=100)
+@pytest.mark.parametrize("shards", [3, 1])
+def test_sharpness_aware_minimization_matches_a_single_process(shards, rank):
+    trunk = linear(0)
+    experts = [linear(1 + i) for i in range(shards)]
+    nets = nn.ModuleList(nn.Sequential(trunk, experts[i % shards]) for i in range(3))
+    optimizer = adam(nets.parameters())
+    for xs in zip(*map(batches, range(3)), strict=True):
+        means = dict.fromkeys(nets.parameters(), 0)
+        for net, x in zip(nets, xs, strict=True):
+            net.zero_grad()
+            sharpness_aware_pass(net, lambda net=net, x=x: net(x).square().mean())
+            for parameter in net.parameters():
+                means[parameter] += parameter.grad / 3
+        for parameter, mean in means.items():
+            parameter.grad = mean
+        optimizer.step()
+    assert_same(train_sharpness_aware(rank, shards).state_dict(), nets[rank].state_dict())
+
+
+@pytest.mark.ranks(2, timeout=100)
+def test_perturbation_that_is_not_undone_raises(rank):
+    with pytest.raises(ExchangeMismatch, match="the shared parameters differ across ranks"):
+        train_sharpness_aware(rank, 2, restores=False)
 
 
 # ---- moving averages -----------------------------------------------------------------------------
