@@ -16,6 +16,7 @@ from .._training.ddp import shared_parameters
 from .._training.initial_values import buffer_checksums, find_differing, tensor_checksums
 from .._utils.reporting import abbreviate, rank_error, see_docs
 from ..errors import ExchangeMismatch
+from .patterns import paths_to
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -25,11 +26,7 @@ if TYPE_CHECKING:
 
 # A relative tolerance, since different kinds of devices may round an optimizer step differently.
 _TOLERANCE = 1e-5
-_COPY_HINT = (
-    "If these are copies of rank-local parameters (e.g. a moving average) or should differ for"
-    " another reason, pass their names to rank_local as well."
-    f" {see_docs('errors.md#drifting-parameters')}"
-)
+_UPDATE_HINT = "If only some ranks update them (e.g. a moving average), do that on every rank."
 _CLIPPING_HINT = (
     "If you clip with PyTorch's clip_grad_norm_, which only sees one rank's shard, replace it with"
     " gradient_clip_val=, clip_gradients() or rank_local_parameters.clip_grad_norm_."
@@ -46,10 +43,10 @@ def check_new_model(selection: Selection, exchange: Exchange) -> None:
             "rank_local",
             f"the buffers {abbreviate(buffers)} differ across ranks and would be overwritten with"
             " rank 0's values",
-            "To keep each rank's values, pass these buffers to rank_local as well. (With axis=,"
-            " that only keeps the differences along that axis.) If all ranks should have the same"
-            " values, e.g. for a random projection, initialize them from the same seed before"
-            " calling rank_local.",
+            "If they're random, create them from the same seed on every rank, e.g. with"
+            " generator=torch.Generator().manual_seed(0). If each rank needs its own values, add"
+            " only these buffers to rank_local's names. (With axis=, that only keeps the"
+            " differences along that axis.)",
             kind=ExchangeMismatch,
         )
     # Other shared parameters may differ for now, because it's normal to rely on DDP's broadcast.
@@ -62,7 +59,8 @@ def check_new_model(selection: Selection, exchange: Exchange) -> None:
     copies = _union(exchange, [name for name in candidates if checksums.get(name) in local])
     if copies:
         problem = f"{abbreviate(copies)} would be overwritten with a copy of rank 0's shard"
-        raise rank_error(exchange, "rank_local", problem, _COPY_HINT, kind=ExchangeMismatch)
+        hint = _copy_hint(selection, copies)
+        raise rank_error(exchange, "rank_local", problem, hint, kind=ExchangeMismatch)
 
 
 @torch.no_grad()
@@ -80,22 +78,37 @@ def check_drift(selection: Selection, exchange: Exchange, note: str = "") -> Non
     drifted = _union(exchange, [name for name, x in own.items() if _differs(x, first.get(name))])
     if drifted:
         trained = shared.keys() - _possible_copies(selection).keys()
+        copy_hint = f"{_UPDATE_HINT} {_copy_hint(selection, drifted)}"
         raise rank_error(
             exchange,
             "rank_local",
             f"the shared parameters differ across ranks ({abbreviate(drifted)}){note}",
-            _COPY_HINT if trained.isdisjoint(drifted) else _CLIPPING_HINT,
+            copy_hint if trained.isdisjoint(drifted) else _CLIPPING_HINT,
             kind=ExchangeMismatch,
         )
 
 
-def _possible_copies(selection: Selection) -> dict[str, Tensor]:
-    """Return the shared parameters that are frozen, or named like rank-local ones.
+def _copy_hint(selection: Selection, names: Iterable[str]) -> str:
+    """Say exactly what to pass to ``rank_local`` if these parameters are copies of a shard."""
+    namesakes = _namesakes(selection)
+    # Prefer the copy of the module that the user marked, since that also covers its buffers.
+    exact = {repr(next(filter(namesakes.includes, paths_to(name)), name)) for name in names}
+    return (
+        f"If they're copies of rank-local parameters, add only {abbreviate(sorted(exact))} to"
+        " rank_local's names, and to dims= if they're slices."
+        f" {see_docs('errors.md#drifting-parameters')}"
+    )
 
-    For example, if ``net.expert`` is rank-local, this includes ``ema.expert.weight``.
-    """
+
+def _namesakes(selection: Selection) -> Selection:
+    """Select the names that a copy would have, such as ``ema.expert`` for ``net.expert``."""
     patterns = tuple(f"*.{name.split('.', 1)[-1]}" for name in selection.names)
-    namesakes = replace(selection, names=patterns)
+    return replace(selection, names=patterns)
+
+
+def _possible_copies(selection: Selection) -> dict[str, Tensor]:
+    """Return the shared parameters that are frozen, or named like rank-local ones."""
+    namesakes = _namesakes(selection)
     return {
         name: x
         for name, x in shared_parameters(selection.module).items()

@@ -11,7 +11,7 @@ from __future__ import annotations
 import re
 from collections import defaultdict
 from fnmatch import fnmatchcase
-from itertools import combinations_with_replacement
+from itertools import accumulate, combinations_with_replacement
 from typing import TYPE_CHECKING
 
 from .._utils.torch_internals import without_wrappers
@@ -44,3 +44,8 @@ def find_matches(index: Index, key: str) -> set[str]:
                 if fnmatchcase(name, pattern) or fnmatchcase(name, f"{pattern}.*"):
                     matches.add(pattern)
     return matches
+
+
+def paths_to(name: str) -> list[str]:
+    """Return ``a``, ``a.0`` and ``a.0.bias`` for the name ``a.0.bias``."""
+    return list(accumulate(name.split("."), "{}.{}".format))

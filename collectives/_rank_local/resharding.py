@@ -36,6 +36,7 @@ from .._operations.pytrees.flatten import is_shard_key, without_shard_entries
 from .._utils.reporting import rank_error, see_docs
 from .._utils.torch_internals import state_dict_metadata, with_metadata
 from ..errors import CheckpointError
+from .patterns import paths_to
 from .provenance import without_provenance
 
 if TYPE_CHECKING:
@@ -402,7 +403,7 @@ def _merge_orders(orders: list[list[str]]) -> list[str]:
     seen: dict[str, int] = {}
 
     def tree_position(name: str) -> list[int]:
-        pairs = zip(name.split("."), _paths(name), strict=True)
+        pairs = zip(name.split("."), paths_to(name), strict=True)
         return [int(word) if word.isdigit() else seen.setdefault(x, len(seen)) for word, x in pairs]
 
     follows_modules = all(names == sorted(names, key=tree_position) for names in orders)
@@ -414,17 +415,12 @@ def _merge_orders(orders: list[list[str]]) -> list[str]:
     # We know the relative order of two names if some rank has both of them. We also know it if some
     # rank has both of the modules where their paths diverge, e.g. a.b and a.c for the names
     # a.b.weight and a.c.bias.
-    by_rank = [{path for name in names for path in _paths(name)} for names in orders]
+    by_rank = [{path for name in names for path in paths_to(name)} for names in orders]
     for pair in itertools.pairwise(merged):
         siblings = pair
         if follows_modules:
-            siblings = next((a, b) for a, b in zip(*map(_paths, pair), strict=False) if a != b)
+            siblings = next((a, b) for a, b in zip(*map(paths_to, pair), strict=False) if a != b)
         are_indices = follows_modules and all(x.split(".")[-1].isdigit() for x in siblings)
         if not are_indices and not any(paths.issuperset(siblings) for paths in by_rank):
             return [*merged, _UNORDERED]
     return merged
-
-
-def _paths(name: str) -> list[str]:
-    """Return ``a``, ``a.0`` and ``a.0.bias`` for the name ``a.0.bias``."""
-    return list(itertools.accumulate(name.split("."), "{}.{}".format))

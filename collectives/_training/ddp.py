@@ -60,6 +60,7 @@ def check_same_tensors(tensors: Mapping[str, Tensor], exchange: Exchange) -> Non
             f"only some ranks have {abbreviate(differing)}, but DDP would copy these tensors from"
             " rank 0 and average their gradients",
             "If each rank should have its own weights, pass all of its per-rank modules to"
-            f" rank_local. {see_docs('errors.md#different-modules')}",
+            " rank_local, but not a parent module that also contains shared weights."
+            f" {see_docs('errors.md#different-modules')}",
             kind=ExchangeMismatch,
         )

@@ -224,7 +224,9 @@ def test_unmarked_average_of_a_shard_raises(is_frozen: bool, rank: int) -> None:
     # If the experts start out equal, the average only differs after the first step.
     for seed, steps in [(1 + rank, 0), (1, 1)]:
         trainer = make_trainer(strategy=RankLocalStrategy(find_unused_parameters=not is_frozen))
-        with pytest.raises(ExchangeMismatch, match=r"ema\.expert\.bias.*moving average") as caught:
+        with pytest.raises(
+            ExchangeMismatch, match=r"expert\.bias.*add only 'ema.expert' to"
+        ) as caught:
             trainer.fit(Averaged(seed, "net.expert", is_frozen=is_frozen), loader(rank))
         assert "clip" not in str(caught.value)
         assert trainer.global_step == steps
@@ -251,6 +253,52 @@ def test_marked_average_matches_a_single_process(rank: int, tmp_path: Path) -> N
         assert_same(saved[f"ema.{name}"], x)
 
 
+def averaged_table(rows):
+    net = nn.ModuleDict({"trunk": linear(0), "table": nn.Embedding.from_pretrained(rows)})
+    return nn.ModuleDict({"net": net, "ema": copy.deepcopy(net).requires_grad_(False)})
+
+
+def test_following_the_hints_for_an_average_gives_a_file_for_a_single_process(tmp_path):
+    def step(model, *, updates=True):
+        for x in model.net.parameters():
+            x.data += x.data.sin() + 1
+        if updates:
+            update(model.ema, model.net)
+
+    def program(adapter):
+        def run(rows, *names, updates=True):
+            model = averaged_table(rows.clone())
+            dims = dict.fromkeys(names, 0)
+            local_params = rank_local(model, ring, *names, samples="own", dims=dims)
+            step(model, updates=updates)
+            local_params.save(tmp_path / "a", {"model": model})
+
+        ring = Exchange(Ring, adapter)
+        rows = random(ring.rank, 2, 3)
+        with pytest.raises(ExchangeMismatch, match=r"add only 'ema.table' to .* and to dims="):
+            run(rows, "net.table")
+        with pytest.raises(ExchangeMismatch, match=r"of 3\)\. If only some ranks update them"):
+            run(rows, "net.table", "ema.table", updates=ring.rank == 0)
+        run(rows, "net.table", "ema.table")
+        return rows
+
+    expected = averaged_table(torch.cat(simulate(3, program)))
+    step(expected)
+    loaded = averaged_table(torch.zeros(6, 3).double())
+    loaded.load_state_dict(torch.load(tmp_path / "a")["model"])
+    assert_same(loaded.state_dict(), expected.state_dict())
+
+
+def test_hint_names_a_copy_that_is_not_named_like_the_original():
+    def program(adapter):
+        model = nn.ModuleDict({"expert": linear(adapter.rank)})
+        model.slow = copy.deepcopy(model.expert).requires_grad_(False)
+        with pytest.raises(ExchangeMismatch, match=r"add only 'slow.bias', 'slow.weight' to"):
+            rank_local(model, Exchange(Ring, adapter), "expert", samples="own")
+
+    simulate(2, program)
+
+
 def test_frozen_teacher_may_rely_on_the_broadcast() -> None:
     def program(adapter: Adapter) -> Any:
         teacher = linear(5 + adapter.rank).requires_grad_(False)
@@ -272,12 +320,31 @@ def test_unmarked_buffer_that_differs_raises() -> None:
             rank_local(model, Exchange(Ring, adapter), "weight", "bias", *names, samples="own")
             return model.get_buffer("classes")
 
-        with pytest.raises(ExchangeMismatch, match=r"buffers classes differ.* the same seed"):
+        with pytest.raises(
+            ExchangeMismatch, match=r"buffers classes differ[^.]*\. [^.]* same seed"
+        ):
             mark(adapter.rank)
         assert_same(mark(adapter.rank, "classes"), random(adapter.rank, 2))
         assert_same(mark(0), random(0, 2))
 
     simulate(3, program)
+
+
+def test_seeding_a_random_buffer_gives_a_file_for_a_single_process(tmp_path):
+    def build(rows):
+        model = nn.Embedding.from_pretrained(rows)
+        generator = torch.Generator().manual_seed(0)
+        model.register_buffer("projection", torch.randn(3, generator=generator))
+        return model
+
+    def program(adapter):
+        model = build(random(0, 5, 3).tensor_split(3)[adapter.rank])
+        ring = Exchange(Ring, adapter)
+        local_params = rank_local(model, ring, "weight", samples="own", dims={"weight": 0})
+        local_params.save(tmp_path / "a", {"model": model})
+
+    simulate(3, program)
+    assert_same(torch.load(tmp_path / "a")["model"], build(random(0, 5, 3)).state_dict())
 
 
 # ---- saving --------------------------------------------------------------------------------------

@@ -508,7 +508,7 @@ def test_frozen_parameter_that_differs_but_is_not_named_raises(rank: int) -> Non
 
     module = Teaching(EXPERTS, shard=(rank, 2))
     module.teacher = linear(0).requires_grad_(False)
-    with pytest.raises(ExchangeMismatch, match=r"ranks \(teacher\.bias\).*names to rank_local"):
+    with pytest.raises(ExchangeMismatch, match=r"\(teacher\.bias\).*only 'teacher\.bias' to rank_"):
         make_trainer().fit(module, loader(rank))
 
 
