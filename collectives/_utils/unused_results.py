@@ -82,6 +82,6 @@ def _reject(operation: str, location: str, rank: int, size: int) -> None:
         operation,
         f"the result is unused at {location}",
         "Unlike in torch.distributed, it isn't written into the input. After all_reduce or"
-        " broadcast, call x.copy_(result). For other operations, use the return value. If you don't"
-        " need the result, assign it to _.",
+        " broadcast, call x.copy_(result), under torch.no_grad() if x is a parameter. For other"
+        " operations, use the return value. If you don't need the result, assign it to _.",
     )

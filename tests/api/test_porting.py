@@ -178,6 +178,21 @@ def test_every_repeat_raises_before_sending(rank: int) -> None:
     assert x.copy_(ring.all_reduce(x)) == 6
 
 
+def test_following_the_hint_broadcasts_a_parameter():
+    def program(adapter):
+        ring = Exchange(Ring, adapter)
+        weight = torch.nn.Parameter(torch.tensor(ring.rank + 2.0))
+        if ring.rank > 0:  # The source doesn't need the result.
+            with pytest.raises(ArgumentError, match=r"under torch.no_grad\(\) if x is a parameter"):
+                ring.broadcast(weight, 0)
+        with torch.no_grad():
+            weight.copy_(ring.broadcast(weight, 0))
+        ring.join(weight.square()).backward()
+        return weight.item(), weight.grad.item()
+
+    assert simulate(3, program) == [(2, 4)] * 3
+
+
 def test_result_is_still_available_after_a_rejected_wait() -> None:
     def program(adapter: Adapter) -> float:
         x = torch.tensor(adapter.rank + 1.0)

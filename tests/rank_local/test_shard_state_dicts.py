@@ -23,6 +23,7 @@ from collectives import Adapter, Exchange, Ring, independent_replicas, rank_loca
 from collectives.errors import CheckpointError
 from collectives.testing import simulate
 from tests.support.checkpoint_models import marked_layer
+from tests.support.docs import ROOT
 from tests.support.rank_local_jobs import assert_same, linear
 
 pytestmark = pytest.mark.filterwarnings(
@@ -157,6 +158,27 @@ def test_code_that_computes_with_a_state_dict_still_works() -> None:
         return [model.bias.item(), average.get_parameter("module.bias").item(), output.item()]
 
     assert simulate(2, program) == [[5.5] * 3, [6] * 3]
+
+
+def test_average_that_predates_the_entry_works_once_it_is_skipped():
+    def program(adapter):
+        model = linear(adapter.rank)
+        average = copy.deepcopy(model.state_dict())
+        rank_local(model, Exchange(Ring, adapter), "weight", "bias", samples="own")
+
+        def update(state_dict):
+            for key, x in state_dict.items():
+                average[key].lerp_(x, 0.5)
+
+        with pytest.raises(KeyError, match="_rank_local_shard_"):
+            update(model.state_dict())
+        nn.init.zeros_(model.bias)
+        update(without_entry(model.state_dict()))
+        model.load_state_dict(average)
+        return model.bias
+
+    assert_same(simulate(2, program), [linear(rank).bias / 2 for rank in range(2)])
+    assert "`KeyError: '_rank_local_shard_" in (ROOT / "docs/errors.md").read_text("utf-8")
 
 
 def test_moving_average_in_a_dict_resumes(tmp_path: Path) -> None:
