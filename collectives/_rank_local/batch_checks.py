@@ -53,8 +53,9 @@ def compare_batches(
         elif selection.samples == "split" and are_equal and len(by_rank) == placement.num_shards:
             problem = f'ranks {list(by_rank)} got the same first batch, but samples="split"'
             hint = (
-                "Give each rank an equal share of the indices or the stream. If this is just a"
-                ' warm-up, pass samples="own".'
+                'If the ranks should get the same batch, pass samples="same", or "own" if this is'
+                " just a warm-up. Otherwise, give each rank an equal share of the indices or the"
+                " stream."
                 f" {see_docs('errors.md#duplicate-samples')}"
             )
         else:
@@ -88,9 +89,10 @@ def different_samples_error(selection: Selection, where: Ranked, problem: str) -
         where,
         "rank_local",
         f'{problem}, but samples="same"',
-        f"Pass sampler=collectives.distributed_sampler(dataset, exchange, replicate={replicate})"
-        " to every DataLoader, with shuffle=False for evaluation. If this loader's samples never"
-        ' reach the shards, pass samples="own" to rank_local instead, which turns off this check.',
+        "If these samples reach the shards, pass"
+        f" sampler=collectives.distributed_sampler(dataset, exchange, replicate={replicate}) to"
+        ' every DataLoader, with shuffle=False for evaluation. Otherwise, pass samples="own" to'
+        " rank_local, which turns off this check.",
         kind=ExchangeMismatch,
     )
 

@@ -347,7 +347,8 @@ class Resharder:
 
 
 BY_SHARD_HINT = (
-    "Resume on the same number of ranks that saved this checkpoint."
+    "Resume on the same number of ranks that saved this checkpoint. To get a single shard or"
+    " independent replica, call read_checkpoint(path)[index]."
     f" {see_docs('howto/checkpoints.md#loading-shards-on-a-different-number-of-ranks')}"
 )
 

@@ -143,7 +143,7 @@ def weighted_sampler() -> WeightedRandomSampler:
 @pytest.mark.slow
 @pytest.mark.ranks(3, timeout=60)
 def test_duplicate_samples_point_to_the_fix() -> None:
-    with pytest.raises(ExchangeMismatch, match="Give each rank an equal share of the") as caught:
+    with pytest.raises(ExchangeMismatch, match="give each rank an equal share of the") as caught:
         indices_in_epoch("split", SubsetRandomSampler(range(9)))
     assert "indices[rank::world_size]" in advice_for(str(caught.value))
 
