@@ -119,7 +119,9 @@ class Model(pl.LightningModule):
 
     def loader(self, name: str) -> DataLoader[int]:
         loader = LOADERS[name](self.batch_size)
-        return loader if self.exchange is None else even_steps(loader, self.exchange)
+        return (
+            loader if self.exchange is None else even_steps(loader, self.exchange, mode="min_size")
+        )
 
     def train_dataloader(self) -> list[DataLoader[int]]:
         return [self.loader(name) for name in self.train_loaders]
@@ -413,7 +415,7 @@ def test_fabric_setup_dataloaders_is_unaffected(world_size: int) -> None:
         setup: Any = fabric.setup_dataloaders
         for name, make in LOADERS.items():
             expected = two_epochs(setup(make(3)), name != "stream")
-            wrapped_before = setup(even_steps(make(3), exchange))
-            wrapped_after = even_steps(setup(make(3)), exchange)
+            wrapped_before = setup(even_steps(make(3), exchange, mode="min_size"))
+            wrapped_after = even_steps(setup(make(3)), exchange, mode="min_size")
             for loader in (wrapped_before, wrapped_after):
                 assert two_epochs(loader, name != "stream") == expected, name

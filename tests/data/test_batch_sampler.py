@@ -260,7 +260,7 @@ def test_resuming_on_other_ranks(size: int) -> None:
 
     def resume(adapter: Adapter, state: Any) -> Any:
         ring = Exchange(Ring, adapter)
-        loader = even_steps(make_loader(48, ring, batch_size=12), ring)
+        loader = even_steps(make_loader(48, ring, batch_size=12), ring, mode="min_size")
         loader.load_state_dict(state)
         return list(loader)
 

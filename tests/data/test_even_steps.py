@@ -67,7 +67,7 @@ def test_all_ranks_run_the_same_number_of_steps(
 def test_step_count_is_synchronized_per_loop_or_per_step(sized: bool) -> None:
     def program(adapter: Adapter) -> float:
         exchange = Exchange(Ring, adapter)
-        steps = even_steps(range(4) if sized else iter(range(4)), exchange)
+        steps = even_steps(range(4) if sized else iter(range(4)), exchange, mode="min_size")
         assert sum(1 for _ in steps) == 4
         return exchange.stats()["exchanges"]
 
@@ -83,7 +83,10 @@ class Stream(IterableDataset[int]):
 
 def test_iterable_dataset_loader_has_no_length() -> None:
     stream: Iterable[torch.Tensor] = DataLoader(Stream())
-    assert len(list(even_steps(stream, Exchange(Ring, RawDDPAdapter(alone=True))))) == 4
+    assert (
+        len(list(even_steps(stream, Exchange(Ring, RawDDPAdapter(alone=True)), mode="min_size")))
+        == 4
+    )
 
 
 @pytest.mark.parametrize(("mode", "expected"), [("min_size", 2), ("max_size", 4)])
@@ -106,9 +109,9 @@ def test_all_ranks_may_break_at_the_same_step() -> None:
     def program(adapter: Adapter) -> float:
         """Each rank finalizes the abandoned iterator at a different step of the next loop."""
         exchange = Exchange(Ring, adapter)
-        left = [iter(even_steps(range(9), exchange))]
+        left = [iter(even_steps(range(9), exchange, mode="min_size"))]
         next(left[0])
-        for step in even_steps(range(4), exchange):
+        for step in even_steps(range(4), exchange, mode="min_size"):
             if step == exchange.rank:
                 left.clear()
             exchange.shift(torch.ones(1))
@@ -121,7 +124,7 @@ def test_all_ranks_may_break_at_the_same_step() -> None:
 def test_breaking_out_on_one_rank_raises(sized: bool) -> None:
     def program(adapter: Adapter) -> None:
         exchange = Exchange(Ring, adapter)
-        for step in even_steps(range(5) if sized else iter(range(5)), exchange):
+        for step in even_steps(range(5) if sized else iter(range(5)), exchange, mode="min_size"):
             exchange.shift(torch.ones(1))
             if exchange.rank == 1 and step == 2:
                 break
@@ -204,7 +207,7 @@ def test_exiting_the_loop_before_an_exchange_raises_by_the_next_step(
             exchange.shift(torch.ones(1))
             completed[exchange.rank] += 1
 
-        steps = even_steps(range(5) if sized else iter(range(5)), exchange)
+        steps = even_steps(range(5) if sized else iter(range(5)), exchange, mode="min_size")
         if exchange.rank in leaving:
             leave(steps, stop, call)
         else:
@@ -229,7 +232,9 @@ def test_rank_that_exits_the_loop_and_finishes_fails_its_peers(rank: int, sized:
 
     def train() -> None:
         with Exchange(Ring, RawDDPAdapter()) as exchange:
-            for step in even_steps(range(5) if sized else iter(range(5)), exchange):
+            for step in even_steps(
+                range(5) if sized else iter(range(5)), exchange, mode="min_size"
+            ):
                 steps_begun.append(step)
                 if rank == 1 and step == 2:
                     break
@@ -249,8 +254,8 @@ def test_exiting_an_outer_loop_raises_after_all_ranks_exited_an_inner_one(rank: 
     exchange = Exchange(Ring, RawDDPAdapter())
 
     def train() -> None:
-        for _ in even_steps(range(1), exchange):
-            for _ in even_steps(range(3), exchange):
+        for _ in even_steps(range(1), exchange, mode="min_size"):
+            for _ in even_steps(range(3), exchange, mode="min_size"):
                 break
             if rank == 1:
                 break
@@ -272,7 +277,7 @@ def test_ranks_may_write_and_free_the_same_loop_differently() -> None:
             received.append(int(exchange.shift(torch.tensor(len(received)))))
 
         for _ in range(3):
-            steps: Iterable[int] = even_steps(range(5), exchange)
+            steps: Iterable[int] = even_steps(range(5), exchange, mode="min_size")
             if exchange.rank % 2:
                 steps = iter(steps)  # This outlives the loop.
             if exchange.rank == 4:
@@ -297,7 +302,7 @@ def test_a_rank_that_is_killed_between_two_batches_is_lost(tmp_path: Path) -> No
     def train(rank: int) -> None:
         dist.init_process_group("gloo", f"file://{tmp_path}/store", rank=rank, world_size=2)
         exchange = Exchange(Ring, RawDDPAdapter())
-        list(even_steps(stream(rank), exchange))
+        list(even_steps(stream(rank), exchange, mode="min_size"))
 
     victim = multiprocessing.get_context("fork").Process(target=train, args=(1,))
     victim.start()
@@ -339,10 +344,10 @@ def test_arguments_are_validated_before_binding() -> None:
 
     exchange = Exchange(Ring, TooEarly())
     with pytest.raises(ArgumentError, match="expected an Exchange, got"):
-        even_steps([1], [exchange])  # type: ignore[call-overload]
+        even_steps([1], [exchange], mode="min_size")  # type: ignore[call-overload]
     with pytest.raises(ArgumentError, match="'min_size' or 'max_size', got 'any'"):
         even_steps([1], exchange, mode="any")  # type: ignore[call-overload]
-    steps = even_steps([1], exchange)
+    steps = even_steps([1], exchange, mode="min_size")
     with pytest.raises(ContextError, match="too early"):
         next(iter(steps))
 
@@ -365,7 +370,7 @@ def test_len_is_the_agreed_number_of_steps(mode: Any, expected: int) -> None:
 def test_wrapped_dataloader_shares_state_and_can_be_copied() -> None:
     data: Any = range(4)
     loader = DataLoader(data, batch_size=2)
-    wrapped = even_steps(loader, Exchange(Ring, RawDDPAdapter(alone=True)))
+    wrapped = even_steps(loader, Exchange(Ring, RawDDPAdapter(alone=True)), mode="min_size")
     loader.collate_fn = sum
     for each in (wrapped, copy.deepcopy(wrapped), pickle.loads(pickle.dumps(wrapped))):
         assert type(each).__bases__ == (DataLoader,)
@@ -379,7 +384,7 @@ def test_resumed_loader_may_yield_fewer_batches_than_its_length() -> None:
 
     def program(adapter: Adapter) -> list[int]:
         exchange = Exchange(Ring, adapter)
-        return list(even_steps(Resumed(range(2 + exchange.rank)), exchange))
+        return list(even_steps(Resumed(range(2 + exchange.rank)), exchange, mode="min_size"))
 
     assert simulate(2, program) == [[0, 1]] * 2
 
@@ -412,7 +417,7 @@ class SizedRewinding(Rewinding):
 def test_stateful_loader_with_extra_batches_starts_a_new_epoch(size: int, step: int) -> None:
     def program(adapter: Adapter) -> list[list[tuple[int, int]]]:
         exchange = Exchange(Ring, adapter)
-        loader: Any = even_steps(SizedRewinding(4 + exchange.rank**2), exchange)
+        loader: Any = even_steps(SizedRewinding(4 + exchange.rank**2), exchange, mode="min_size")
         loader.load_state_dict({"step": step})
         return [list(loader) for _ in range(3)]
 
@@ -442,7 +447,9 @@ def test_stateful_dataset_with_extra_batches_starts_a_new_epoch(use_torchdata: b
     def program(adapter: Adapter) -> list[list[tuple[int, int]]]:
         exchange = Exchange(Ring, adapter)
         dataset = RewindingDataset(3 + exchange.rank)
-        loader = even_steps(kind(dataset, batch_size=None, collate_fn=tuple), exchange)
+        loader = even_steps(
+            kind(dataset, batch_size=None, collate_fn=tuple), exchange, mode="min_size"
+        )
         return [list(loader) for _ in range(3)]
 
     epochs = [[(epoch, index) for index in range(3)] for epoch in range(3)]
@@ -463,7 +470,7 @@ def test_no_rank_waits_for_more_than_one_drained_batch() -> None:
 
         dataset = RewindingDataset((2, 9, 4)[exchange.rank])
         loader = DataLoader(dataset, batch_size=None, collate_fn=read)
-        assert list(even_steps(loader, exchange)) == [(0, 0), (0, 1)]
+        assert list(even_steps(loader, exchange, mode="min_size")) == [(0, 0), (0, 1)]
         assert dataset.epoch == 1
 
     simulate(3, program)
@@ -474,7 +481,7 @@ def test_rank_with_a_stateless_loader_waits_for_the_drain() -> None:
     def program(adapter: Adapter) -> list[list[Any]]:
         exchange = Exchange(Ring, adapter)
         batches: Iterable[Any] = SizedRewinding(5) if exchange.rank else "a"
-        loader = even_steps(batches, exchange)
+        loader = even_steps(batches, exchange, mode="min_size")
         return [list(loader) for _ in range(2)]
 
     assert simulate(2, program) == [[["a"], ["a"]], [[(0, 0)], [(1, 0)]]]
@@ -490,7 +497,7 @@ def test_drain_of_endless_data_stops_after_its_length() -> None:
     def program(adapter: Adapter) -> list[tuple[int, int]]:
         exchange = Exchange(Ring, adapter)
         loader = Endless(5) if exchange.rank else SizedRewinding(2)
-        return list(even_steps(loader, exchange))
+        return list(even_steps(loader, exchange, mode="min_size"))
 
     assert simulate(2, program) == [[(0, 0), (0, 1)]] * 2
 
@@ -511,7 +518,7 @@ def test_stateful_data_without_a_length_starts_a_new_epoch(has_dataloader: bool)
         loader: Any = UnsizedDataset((3, 5, 20)[exchange.rank])
         if has_dataloader:
             loader = DataLoader(loader, batch_size=None, collate_fn=tuple)
-        return [list(even_steps(loader, exchange)) for _ in range(3)]
+        return [list(even_steps(loader, exchange, mode="min_size")) for _ in range(3)]
 
     epochs = [[(epoch, index) for index in range(3)] for epoch in range(3)]
     assert simulate(3, program) == [epochs] * 3
@@ -521,7 +528,7 @@ def test_stateful_data_without_a_length_starts_a_new_epoch(has_dataloader: bool)
 def test_stateful_loader_that_seems_endless_needs_a_length() -> None:
     def program(adapter: Adapter, kind: Any) -> list[list[tuple[int, int]]]:
         exchange = Exchange(Ring, adapter)
-        loader = even_steps(kind((1, 1010)[exchange.rank]), exchange)
+        loader = even_steps(kind((1, 1010)[exchange.rank]), exchange, mode="min_size")
         return [list(loader) for _ in range(2)]
 
     with pytest.raises(ArgumentError, match=r"more than 1000 extra batches.*a __len__"):
@@ -530,30 +537,42 @@ def test_stateful_loader_that_seems_endless_needs_a_length() -> None:
 
 
 @pytest.mark.parametrize("convert", [list, iter])
-@pytest.mark.parametrize("context", [torch.no_grad, torch.inference_mode])
-def test_evaluation_does_not_drop_batches_by_default(convert: Any, context: Any) -> None:
-    def program(adapter: Adapter, count: int, mode: Any) -> list[int]:
+def test_evaluation_does_not_drop_batches_by_default(convert):
+    def program(adapter, options):
         exchange = Exchange(Ring, adapter)
-        loader = convert(torch.arange(count)[exchange.rank :: 3].split(1))
-        seen: list[int] = []
-        with context():
-            for batch in even_steps(loader, exchange, mode=mode):
+        loader = convert(torch.arange(10)[exchange.rank :: 3].split(1))
+        seen = []
+        for batch in even_steps(loader, exchange, **options):
+            with torch.no_grad():
                 x = torch.arange(0) if batch is None else batch
                 seen += exchange.all_gather(x).tolist()
         return seen
 
-    counts = "3 to 4" if convert is list else "different numbers of"
-    with pytest.raises(ArgumentError, match=f'have {counts} batches.*Pass mode="max_size"'):
-        simulate(3, program, 10, None)
-    assert simulate(3, program, 10, "max_size") == [list(range(10))] * 3
-    assert simulate(3, program, 10, "min_size") == [list(range(9))] * 3
-    assert simulate(3, program, 9, None) == [list(range(9))] * 3
+    with pytest.raises(ArgumentError, match="For evaluation, pass mode='max_size' and treat None"):
+        simulate(3, program, {})
+    assert simulate(3, program, {"mode": "max_size"}) == [list(range(10))] * 3
+    assert simulate(3, program, {"mode": "min_size"}) == [list(range(9))] * 3
+
+
+@pytest.mark.parametrize("kind", [list, DataLoader])
+def test_loader_that_was_pickled_without_a_mode_drops_the_extra_batches(kind):
+    def program(adapter):
+        exchange = Exchange(Ring, adapter)
+        steps = even_steps(kind(range(2 + exchange.rank)), exchange, mode="min_size")
+        if exchange.rank == 0 and kind is DataLoader:
+            rebuild, (loader, _, _) = steps.__reduce__()
+            steps = rebuild(loader, exchange, None)
+        elif exchange.rank == 0:
+            vars(steps).update(_mode=None, _may_be_uneven=True)
+        return [int(batch) for batch in steps]
+
+    assert simulate(2, program) == [[0, 1]] * 2
 
 
 def test_training_drops_batches_even_if_one_rank_is_frozen() -> None:
     def program(adapter: Adapter) -> list[int]:
         exchange = Exchange(Ring, adapter)
-        steps: Any = even_steps(range(2 + exchange.rank), exchange)
+        steps: Any = even_steps(range(2 + exchange.rank), exchange, mode="min_size")
         with torch.no_grad():
             assert len(steps) == 2
         with torch.set_grad_enabled(exchange.rank > 0):
@@ -566,7 +585,7 @@ def test_stateless_loader_is_not_drained() -> None:
     def program(adapter: Adapter) -> list[int]:
         exchange = Exchange(Ring, adapter)
         batches = iter(range((2, 5)[exchange.rank]))
-        assert list(even_steps(batches, exchange)) == [0, 1]
+        assert list(even_steps(batches, exchange, mode="min_size")) == [0, 1]
         return list(batches)
 
     assert simulate(2, program) == [[], [3, 4]]
@@ -578,5 +597,5 @@ def test_even_steps_does_not_synchronize_the_device(rank: int) -> None:
     exchange.shift(torch.ones(1, device=accelerator.device()))
     with accelerator.host_syncs() as syncs:
         for loader in (range(2 + rank), iter(range(2 + rank))):
-            assert list(even_steps(loader, exchange)) == [0, 1]
+            assert list(even_steps(loader, exchange, mode="min_size")) == [0, 1]
     assert syncs == []

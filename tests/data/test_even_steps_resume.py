@@ -85,7 +85,7 @@ def test_dropped_loader_is_freed_immediately() -> None:
     """In the garbage collector, each of its workers would stall the rank for 5 seconds."""
     loader = StatefulDataLoader(range(2))
     reference = weakref.ref(loader)
-    loader = even_steps(loader, Exchange(Ring, RawDDPAdapter(alone=True)))
+    loader = even_steps(loader, Exchange(Ring, RawDDPAdapter(alone=True)), mode="min_size")
     del loader
     assert reference() is None
 
@@ -103,7 +103,7 @@ def test_dropped_batches_are_not_read() -> None:
         exchange = Exchange(Ring, adapter)
         read: list[Any] = []
         loader = StatefulDataLoader(range((2, 100)[exchange.rank]), collate_fn=read.append)
-        list(even_steps(loader, exchange))
+        list(even_steps(loader, exchange, mode="min_size"))
         return len(read)
 
     assert simulate(2, program) == [2, 3]

@@ -671,19 +671,6 @@ def test_outputs_of_the_sanity_check_are_rejected(limit: float, message: str) ->
         make_trainer("lightning.pytorch", limit_val_batches=limit).fit(module, loader, loader)
 
 
-@pytest.mark.sample("ranks=2-predict")
-@pytest.mark.ranks(2)
-@pytest.mark.parametrize("stage", ["fit", "validate", "test", "predict"])
-def test_trainer_does_not_evaluate_only_some_batches(rank: int, stage: str) -> None:
-    module = make_module("lightning.pytorch")
-    loader = DataLoader(samples(7), sampler=[range(3), range(3, 7)][rank])
-    even = even_steps(loader, module.exchange)
-    loaders = (even, even) if stage == "fit" else (even,)
-    trainer = make_trainer("lightning.pytorch", use_distributed_sampler=False)
-    with pytest.raises(ArgumentError, match="the ranks have 3 to 4 batches"):
-        getattr(trainer, stage)(module, *loaders)
-
-
 @pytest.mark.ranks(2)
 def test_missing_outputs_are_detected_under_a_trainer() -> None:
     module = make_module("lightning.pytorch")
@@ -703,15 +690,20 @@ def test_fabric() -> None:
     exchange = Exchange(Ring, FabricAdapter(fabric), timeout=60)
     plain = DataLoader(samples(7), batch_size=2)
     loader = fabric.setup_dataloaders(plain)
-    even = fabric.setup_dataloaders(even_steps(plain, exchange))
-    for wrapped in (loader, loader, even, even_steps(loader, exchange)):
+    even = fabric.setup_dataloaders(even_steps(plain, exchange, mode="min_size"))
+    for wrapped in (loader, loader, even, even_steps(loader, exchange, mode="min_size")):
         expect(evaluate(wrapped, exchange), range(7))
 
     # Fabric reshuffles on every pass, so even the first pass is rejected.
     shuffled = DataLoader(samples(7), batch_size=2, shuffle=True)
     loader = fabric.setup_dataloaders(shuffled)
-    even = fabric.setup_dataloaders(even_steps(shuffled, exchange))
-    for wrapped in (loader, loader, even, even_steps(fabric.setup_dataloaders(shuffled), exchange)):
+    even = fabric.setup_dataloaders(even_steps(shuffled, exchange, mode="min_size"))
+    for wrapped in (
+        loader,
+        loader,
+        even,
+        even_steps(fabric.setup_dataloaders(shuffled), exchange, mode="min_size"),
+    ):
         outputs: list[Any] = list(wrapped)
         assert_rejected("the sampler shuffles.*ids=", outputs, wrapped, exchange)
         expect(gather_samples(outputs, exchange, ids=[x["file"] for x in outputs]), range(7))

@@ -211,7 +211,7 @@ class Recipe:
             is_last = torch.as_tensor(exchange.rank == exchange.size - 1, device=self.device)
             batches[1].masked_fill_(is_last, torch.inf)
         return (
-            even_steps(batches, exchange)
+            even_steps(batches, exchange, mode="min_size")
             if self.even and isinstance(exchange, Exchange)
             else batches
         )

@@ -63,7 +63,9 @@ VARIANTS: dict[str, Call] = {
     "neighbor_all_to_all": lambda e, x: torch.stack(e.neighbor_all_to_all([x, x.sin()])),
     "gossip_": gossip,
     "consensus_distance": lambda e, x: x * e.consensus_distance([x.detach()]),
-    "even_steps": lambda e, x: torch.stack([e.shift(x) for _ in even_steps(range(2 + e.rank), e)]),
+    "even_steps": lambda e, x: torch.stack(
+        [e.shift(x) for _ in even_steps(range(2 + e.rank), e, mode="min_size")]
+    ),
     "double backward": double_backward,
     "two in flight": two_in_flight,
     "discovered shapes": lambda e, x: e.shift(x[: e.rank], shapes="discover"),

@@ -32,7 +32,9 @@ def _even_steps(ring: Exchange) -> Job:
 
     return Job(
         always(20 + ring.rank),
-        ours=lambda length: list(even_steps((batch for batch in range(length)), ring)),
+        ours=lambda length: list(
+            even_steps((batch for batch in range(length)), ring, mode="min_size")
+        ),
         rival=lambda length: list(rival(length)),
     )
 
