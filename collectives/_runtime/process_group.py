@@ -21,7 +21,13 @@ from .._utils.reporting import RankAndSize, at_rank, rank_error
 from ..errors import ArgumentError, ContextError
 from .context import Context, SimulatedContext
 from .device import accelerator_kind, with_index
-from .launch import Launch, describe_incomplete_launch, find_launch, local_and_node_rank
+from .launch import (
+    INCOMPLETE_LAUNCH_HINT,
+    Launch,
+    describe_incomplete_launch,
+    find_launch,
+    local_and_node_rank,
+)
 
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup
@@ -342,11 +348,13 @@ def _check_single_process(reported: Context, hint: str) -> None:
     if launch is not None and launch.size > 1:
         reason = f"{launch.launcher} started {launch.size} processes"
         where = launch
+    else:
+        hint = f"{INCOMPLETE_LAUNCH_HINT} {hint}"
     if reason:
         raise ContextError(
             f"no process group: {reason}. The {reported.source} would run each process as an"
-            f" independent job {at_rank(where)}. {hint} If you do want independent jobs, use a"
-            " separate Exchange for them and pass alone=True to its adapter."
+            f" independent job {at_rank(where)}. {hint} For independent jobs, give them a separate"
+            " adapter with alone=True, or unset the launcher's variables."
         )
 
 

@@ -153,6 +153,7 @@ def test_variables_count_if_the_slurm_task_is_invisible() -> None:
         ({**ONE_TASK, "WORLD_SIZE": "2", "LOCAL_RANK": "0"}, "sets WORLD_SIZE=2, LOCAL_RANK=0"),
         (POD, "PET_NNODES=4 is set, but torchrun did not start this process"),
         ({**IN_POD, "PET_NPROC_PER_NODE": "2"}, "PET_NPROC_PER_NODE=2 is set, but torchrun"),
+        ({**POD, "RANK": "", "LOCAL_RANK": ""}, "PET_NNODES=4 is set, but torchrun"),
         # These are complete, or consistent with a single process.
         ({}, ""),
         ({"RANK": "0"}, ""),
@@ -166,6 +167,11 @@ def test_variables_count_if_the_slurm_task_is_invisible() -> None:
 def test_incomplete_variables_are_reported(environ: dict[str, str], missing: str) -> None:
     found = describe_incomplete_launch(environ)
     assert missing in found if missing else not found
+
+
+def test_empty_port_counts_as_unset():
+    launch = find_launch(FIRST_TASK)._replace(single_node=True)
+    assert address_of(launch, {"MASTER_PORT": ""}) == address_of(launch, {})
 
 
 def test_launcher_node_rank_is_ignored_if_the_global_rank_differs() -> None:

@@ -106,7 +106,10 @@ def test_only_a_single_process_runs_alone(
     [
         ("RANK=1", False),
         ("RANK=x", False),
-        ("RANK= WORLD_SIZE=", False),
+        ("RANK= WORLD_SIZE=", True),
+        ("RANK= WORLD_SIZE= LOCAL_RANK= PMI_SIZE= SLURM_PROCID=", True),
+        ("RANK=1 WORLD_SIZE=", False),
+        (f"{TWO_TASKS} {INHERITED} TORCHELASTIC_RUN_ID=", False),
         ("RANK=-1", True),
         ("FLUX_JOB_SIZE=2", False),
         ("FLUX_JOB_SIZE=1", True),
@@ -131,6 +134,24 @@ def test_partial_variables(variables: str, is_alone: bool, monkeypatch: pytest.M
     else:
         with pytest.raises(ContextError, match="the environment sets"):
             functional.all_gather(torch.ones(1))
+
+
+@pytest.mark.parametrize("gather", ENTRY_POINTS.values(), ids=ENTRY_POINTS)
+@pytest.mark.ranks(1, backend=None)
+def test_variable_that_means_something_else(gather, monkeypatch):
+    set_variables(monkeypatch, "RANK=16 WORLD_SIZE=")  # A LoRA rank.
+    with pytest.raises(ContextError, match=r"sets RANK=16, but.*Unset or rename.*alone=True"):
+        gather(torch.ones(1))
+    monkeypatch.delenv("RANK")
+    assert gather(torch.ones(1)).tolist() == [1]
+
+
+@pytest.mark.ranks(2, backend=None)
+def test_empty_variables_do_not_hide_the_launcher(rank, port, monkeypatch):
+    set_variables(monkeypatch, HYDRA.format(rank=rank, size=2))
+    set_variables(monkeypatch, f"RANK= WORLD_SIZE= LOCAL_RANK= MASTER_ADDR= MASTER_PORT={port}")
+    with RawDDPAdapter(device="cpu", timeout=20) as adapter:
+        assert Exchange(Ring, adapter).all_gather(torch.tensor([rank])).tolist() == [0, 1]
 
 
 @pytest.mark.parametrize("launcher", [PRTERUN, PMI_PORT], ids=["prterun", "mpiexec -pmi-port"])
