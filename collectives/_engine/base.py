@@ -61,14 +61,14 @@ class ExchangeBase(Generic[TopologyT_co]):
         """Return an object that has the rank and size.
 
         If there's no process group yet, we record which line of user code asked, since the values
-        will be out of date if a group is created later.
+        will be out of date if a group is created later, unless that line asks again.
         """
         if torch.compiler.is_dynamo_compiling():
             return self._endpoint.communicator
         if get_worker_info() is not None:  # DataLoader workers can't bind to the process group.
             return self._endpoint.find_ranks()
         communicator = self._endpoint.communicator
-        if communicator.is_single_process:
+        if communicator.is_single_process or self._endpoint.early_reads:
             line = find_direct_caller(depth=2)
             if line is not None:
                 self._endpoint.record_early_read(line)

@@ -2,6 +2,10 @@
 
 At that point, every process is rank 0 of 1. That's right for a model that runs in a single process,
 so we can only raise an error once it turns out that there are more ranks.
+
+Lightning's hooks can also run early, e.g. in ``load_from_checkpoint``. We forget such a read if the
+same line in the same hook runs again with the real ranks. A hook that keeps its first result skips
+that line the second time, so it still gets the error.
 """
 
 from __future__ import annotations
@@ -12,14 +16,34 @@ import traceback
 import zlib
 from typing import TYPE_CHECKING
 
-from .._utils.reporting import at_rank
+from .._utils.reporting import at_rank, see_docs
 from ..errors import ContextError
 
 if TYPE_CHECKING:
+    from collections.abc import Collection
+
     from .._runtime.context import Context
 
+type EarlyRead = tuple[str, str]  # The hook's name (or ""), and the line as "file:number".
 
+LOADER_HOOKS = ("train_dataloader", "val_dataloader", "test_dataloader", "predict_dataloader")
+HOOKS = ("setup", "configure_model", *LOADER_HOOKS)
 _TRAINER_PACKAGES = ("lightning.pytorch.trainer.", "pytorch_lightning.trainer.")
+_HINTS = {
+    "": (
+        "Run that code once the group exists, e.g. from setup() or train_dataloader() instead of"
+        " __init__, or after fabric.launch(). Then create the model and the Exchange again."
+    ),
+    "configure_model": (
+        "Construct a new model and load any checkpoint once the group exists, e.g. with ckpt_path="
+        " to resume. Until then, don't call configure_model(), or load_from_checkpoint, which"
+        " calls it."
+    ),
+}
+_EARLY_HOOK_HINT = (
+    "Remove your early call to {}(): leave it to the Trainer, or make it once the group exists,"
+    " e.g. after fabric.launch(). Then create the model and the Exchange again."
+)
 
 
 def program_id() -> int:
@@ -27,25 +51,42 @@ def program_id() -> int:
     return zlib.crc32(multiprocessing.current_process().authkey)
 
 
-def is_called_again() -> bool:
-    """Return whether the caller is a step or a Trainer's hook, which every run repeats."""
+def find_hook() -> tuple[str, bool]:
+    """Return the hook that the caller runs in (or ""), and whether every run calls it anyway.
+
+    Every run repeats its steps, and the hooks that the Trainer itself calls.
+    """
+    hook = ""
+    callee = ""
     for frame, _ in traceback.walk_stack(inspect.currentframe()):
         name = frame.f_code.co_name
         if name == "configure_model":  # Lightning expects this hook to only build the model once.
-            return False
+            return name, False
         is_step = name == "forward" or name.endswith("_step")
         if is_step or frame.f_globals.get("__name__", "").startswith(_TRAINER_PACKAGES):
-            return True
-    return False
+            return hook, True
+        if name in HOOKS:
+            hook = name
+        elif name == "__init__" and callee == hook:
+            hook = ""  # A constructor that calls a hook probably keeps the result.
+        callee = name
+    return hook, False
 
 
-def check_early_read(site: str, context: Context) -> None:
-    """Raise a ContextError if the line ``site`` got values that are wrong for ``context``."""
-    if site and context.size > 1:
-        raise ContextError(
-            f"{site} used an Exchange's rank, size or topology before the process group was"
-            " initialized, so it got single-process values, but there are now multiple ranks"
-            f" {at_rank(context)}. Move that code to where the group exists, e.g. to setup(),"
-            " configure_model() or train_dataloader(), or after fabric.launch(). Then create the"
-            " model and the Exchange again."
-        )
+def check_early_reads(reads: set[EarlyRead], context: Context, awaited: Collection[str]) -> None:
+    """Raise a ContextError if ``reads`` got values that are wrong for ``context``.
+
+    Args:
+        reads: The early reads that haven't been repeated since the process group was created.
+        context: The current ranks.
+        awaited: The hooks that a Trainer may still call. Their reads are accepted for now.
+    """
+    for hook, site in sorted(reads):
+        if hook not in awaited and context.size > 1:
+            hint = _HINTS.get(hook, _EARLY_HOOK_HINT)
+            raise ContextError(
+                f"{site} used an Exchange's rank, size or topology before the process group was"
+                " initialized, so it got single-process values, but there are now multiple ranks"
+                f" {at_rank(context)}. {hint.format(hook)}"
+                f" {see_docs('howto/lightning.md#reading-the-rank-too-early')}"
+            )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import inspect
 import io
 import multiprocessing
 import pickle
@@ -26,7 +27,9 @@ from tests.support.fake_world import fake_world
 from tests.support.lightning_runners import make_runtime
 
 pytestmark = pytest.mark.filterwarnings("ignore:::lightning")
-TOO_EARLY = r"test_early_reads.py:\d+ used an Exchange's rank.*train_dataloader\(\)"
+TOO_EARLY = r"test_early_reads.py:\d+ used an Exchange's rank.*from setup\(\) or train_"
+BUILT_EARLY = r"test_early_reads.py:\d+ used .*Construct a new model.*load_from_checkpoint"
+CALLED_EARLY = r"test_early_reads.py:\d+ used .*Remove your early call to train_dataloader\(\)"
 QUIET: dict[str, Any] = {
     "accelerator": "cpu",
     "max_epochs": 1,
@@ -110,7 +113,8 @@ def test_trainer(rank: int, tmp_path: Path) -> None:
 
     start_group(rank, 3, tmp_path)
     for model in early:
-        with pytest.raises(ContextError, match=TOO_EARLY):
+        message = BUILT_EARLY if model.hook == "configure_model" else TOO_EARLY
+        with pytest.raises(ContextError, match=message):
             make_runtime("Trainer").fit(model)
         assert model.weight == -2.5
     for model in (*repeated, *fixed):
@@ -120,6 +124,134 @@ def test_trainer(rank: int, tmp_path: Path) -> None:
         assert model.weight.item() == pytest.approx(-2.5)
     if rank == 0:  # The values are right for a rank that evaluates alone.
         assert len(Trainer(devices=1, **QUIET).predict(unused, unused.loader) or []) == 1
+
+
+class Rebuilt(Model):
+    """Splits the samples again whenever Lightning calls ``configure_model``."""
+
+    def configure_model(self):
+        self.enter("configure_model")
+
+
+class FineTuned(Model):
+    """Loads a checkpoint's weights once the process group exists, as the guide recommends."""
+
+    def on_fit_start(self):
+        self.load_state_dict(load(Model, self.directory).state_dict())
+
+
+class Cached(Model):
+    def train_dataloader(self):
+        if not hasattr(self, "loader"):
+            self.enter("train_dataloader")
+        return self.loader
+
+
+class Validated(Model):
+    """Its validation loader reads the rank on the same line as its training loader."""
+
+    def val_dataloader(self):
+        return self.split(self.ring)
+
+    def validation_step(self, x):
+        self.validated = x.tolist()
+
+
+class Counted(Model):
+    def __init__(self, hook):
+        super().__init__(hook)
+        self.num_samples = len(self.train_dataloader().dataset)
+
+
+def peeked(model):
+    assert next(iter(model.train_dataloader())).tolist() == SAMPLES.tolist()
+    return model
+
+
+def load(kind, directory):
+    path = directory / "weights.ckpt"
+    return kind.load_from_checkpoint(path, hook="configure_model")
+
+
+def save_weights(directory):
+    directory.mkdir()
+    trainer = Trainer(devices=1, **QUIET)
+    trainer.strategy.connect(Model(""))
+    trainer.save_checkpoint(directory / "weights.ckpt", weights_only=True)
+    return directory
+
+
+def assert_fits_like_a_single_process(model, rank):
+    make_runtime("Trainer", max_epochs=1, num_sanity_val_steps=1).fit(model)
+    assert model.seen == [rank, rank + 3]
+    assert model.weight.item() == pytest.approx(-2.5)
+
+
+@pytest.mark.slow
+@pytest.mark.ranks(3, timeout=120)
+def test_trainer_repeats_an_early_hook(rank, tmp_path):
+    leave_group()
+    models = [
+        load(Rebuilt, save_weights(tmp_path / str(rank))),
+        peeked(Model("train_dataloader")),
+        peeked(Model("train_dataloader", by_sampler)),
+        peeked(Validated("train_dataloader")),
+        Model("setup"),
+    ]
+    models[3].val_dataloader()
+    models[4].setup("fit")
+    models += [pickle.loads(pickle.dumps(model)) for model in models]  # As with ddp_spawn.
+
+    start_group(rank, 3, tmp_path)
+    for model in models:
+        assert_fits_like_a_single_process(model, rank)
+    assert models[3].validated == [rank, rank + 3]
+
+
+@pytest.mark.slow
+@pytest.mark.ranks(3, timeout=120)
+def test_early_hook_whose_result_is_kept(rank, tmp_path):
+    leave_group()
+    directory = save_weights(tmp_path / str(rank))
+    built = load(Model, directory)
+    cached = peeked(Cached("train_dataloader"))
+    passed = peeked(Validated("train_dataloader"))
+    evaluated = peeked(Validated("train_dataloader"))
+    cases = [
+        (built, None, BUILT_EARLY),
+        (pickle.loads(pickle.dumps(built)), None, BUILT_EARLY),
+        (cached, None, CALLED_EARLY),
+        (pickle.loads(pickle.dumps(cached)), None, CALLED_EARLY),
+        (passed, passed.loader, CALLED_EARLY),
+        (Counted("train_dataloader"), None, TOO_EARLY),
+    ]
+    fine_tuned = FineTuned("configure_model")
+    fine_tuned.directory = directory
+    nn.init.ones_(fine_tuned.weight)  # The checkpoint's weight is 0.
+    fixed = [Model("configure_model"), Cached("train_dataloader"), fine_tuned]
+
+    start_group(rank, 3, tmp_path)
+    for model, loader, message in cases:
+        with pytest.raises(ContextError, match=message):
+            make_runtime("Trainer", max_epochs=1).fit(model, loader)
+        assert model.weight == 0
+    with pytest.raises(ContextError, match=CALLED_EARLY):
+        make_runtime("Trainer").validate(evaluated, evaluated.loader)
+    for model in fixed:
+        assert_fits_like_a_single_process(model, rank)
+
+
+def test_early_hook_without_a_trainer():
+    model = peeked(Model("train_dataloader"))
+    with fake_world(1, 3), pytest.raises(ContextError, match=CALLED_EARLY):
+        model.to("cpu")
+
+
+def test_inspecting_an_exchange_is_not_a_read():
+    model = Model("")
+    assert dict(inspect.getmembers(model.ring))["size"] == 1
+    with fake_world(1, 3):
+        assert model.to("cpu").ring.size == 3
 
 
 @pytest.mark.slow
