@@ -34,6 +34,7 @@ PASS_IDS_HINT = (
     "pass ids= instead of loader=, with an integer or string that identifies each sample in the"
     " full dataset (the result is sorted by id)"
 )
+_UNKNOWN_ORDER_HINT = f"To fix this, {PASS_IDS_HINT}."
 SEE_IDS = see_docs("errors.md#unidentified-samples")
 
 # Lightning's DistributedSampler subclasses. Their "dataset" wraps the sampler that they split
@@ -110,16 +111,14 @@ def _find_sampler(loader: Any) -> Any:
     if not _iterates_like(loader, DataLoader):
         raise SampleError(
             f"expected a single plain DataLoader, got {type(loader).__name__}",
-            f"To fix this, {PASS_IDS_HINT}.",
+            _UNKNOWN_ORDER_HINT,
         )
     if isinstance(loader.dataset, IterableDataset):
-        raise SampleError(
-            "an IterableDataset has no indices to sort by", f"To fix this, {PASS_IDS_HINT}."
-        )
+        raise SampleError("an IterableDataset has no indices to sort by", _UNKNOWN_ORDER_HINT)
     if loader.num_workers > 0 and not loader.in_order:
         raise SampleError(
             "with in_order=False, the order of the batches is unknown",
-            f"To fix this, {PASS_IDS_HINT}.",
+            _UNKNOWN_ORDER_HINT,
         )
     if loader.batch_sampler is None:
         return loader.sampler
@@ -140,7 +139,7 @@ def _check_sampler(sampler: Any) -> DistributedSampler[Any] | None:
     elif not _iterates_like(sampler, DistributedSampler):
         raise SampleError(
             f"cannot determine the order of the samples from {name}",
-            f"To fix this, {PASS_IDS_HINT}.",
+            _UNKNOWN_ORDER_HINT,
         )
     return cast("DistributedSampler[Any]", sampler)
 

@@ -193,7 +193,7 @@ def find_context(
     if choice.alone:
         rank_and_size = (0, 1)
     elif rank_and_size is None:
-        rank_and_size = _default_rank_and_size()
+        rank_and_size = _global_rank()
     rank, size = rank_and_size
     local_rank, node_rank = local_and_node_rank(os.environ, rank, size)
     reported = Context(
@@ -231,13 +231,6 @@ def complete_context(
     """
     reported = replace(reported, device=with_index(reported.device))
     return _attach_group(reported, choice, hint=hint, strategy=strategy)
-
-
-def _default_rank_and_size() -> tuple[int, int]:
-    world = default_group()
-    if world is None:
-        return 0, 1
-    return world.rank(), world.size()
 
 
 def _default_device(group: ProcessGroup | None) -> torch.device:
@@ -394,8 +387,11 @@ def _check_member(group: ProcessGroup, reported: Context) -> None:
 
 
 def _global_rank() -> RankAndSize:
-    """Return this process's rank and the world size in the default process group."""
-    return RankAndSize(rank=dist.get_rank(), size=dist.get_world_size())
+    """Return this process's rank and the world size in the default process group, if any."""
+    world = default_group()
+    if world is None:
+        return RankAndSize(rank=0, size=1)
+    return RankAndSize(rank=world.rank(), size=world.size())
 
 
 def _is_group(candidate: object) -> bool:
