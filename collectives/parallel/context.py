@@ -218,10 +218,10 @@ class _EmbeddingHooks(Attachment):
     def before_embedding(
         self, embedding: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> tuple[tuple[Any, ...], dict[str, Any]]:
-        if not self.conversion.is_active():
-            return args, kwargs
         arguments = [*args, *kwargs.values(), *self.model_arguments]
         self.model_arguments = []
+        if not self.conversion.is_active():
+            return args, kwargs
         intercept_trl_head()  # TRL may have been imported after the model was converted.
         guard_kernels(self.conversion.model)
         self.conversion.begin_call(comparable_inputs(arguments, self.conversion.exchange.device))
@@ -268,7 +268,8 @@ class _EmbeddingHooks(Attachment):
 
     @disable_compile
     def after_model(self, *_: object) -> None:
-        if self.conversion.is_active() and not self.conversion.was_called:
+        # The embedding clears the arguments, even in a generate() that Fabric runs through forward.
+        if self.model_arguments and not self.conversion.was_called:
             warnings.warn(
                 "context_parallel: the model did not call its embedding module, so every rank"
                 " computed the full sequence. Set embedding= to a module that the model calls in"

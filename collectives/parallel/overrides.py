@@ -27,7 +27,8 @@ class Override:
     We can't use a hook, because PEFT and other libraries call ``forward`` directly. We can't use a
     bound method either, because pickling would replace it with the class's method. However, other
     libraries expect a bound method: accelerate, for example, extracts the function from
-    ``forward``, wraps it and rebinds it. So this class imitates a bound method.
+    ``forward``, wraps it and rebinds it. So this class imitates a bound method, which may even
+    fool ``isinstance``. To recognize a real one, use ``type(method) is MethodType``.
 
     While the conversion is paused, ``__call__`` must simply forward the call to ``original``.
 
@@ -87,10 +88,20 @@ class Override:
 
     def _is_same_as(self, method: object) -> bool:
         """Return whether ``method`` is this override, or a rebound version of its ``__func__``."""
-        if not inspect.ismethod(method):
+        if type(method) is not MethodType:
             return method is self
         function = method.__func__
         return isinstance(function, _UnboundOverride) and function.key == self._key
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> type:
+        # Fabric only keeps a call from bypassing DDP if isinstance says that it's a method. It
+        # never checks forward, where torch.compile would fail to find the method's source file.
+        return type(self) if self.name == "forward" else MethodType
+
+    @property
+    def __name__(self) -> str:
+        return self.name
 
     @property
     def __signature__(self) -> inspect.Signature:
@@ -141,7 +152,7 @@ class _PicklableMethod(partial[Any]):
 
 
 def _picklable(method: Callable[..., Any]) -> Callable[..., Any]:
-    if inspect.ismethod(method):
+    if type(method) is MethodType:
         return _PicklableMethod(method.__func__, method.__self__)
     return method
 
@@ -199,7 +210,7 @@ def _state_with_overrides(module: nn.Module) -> dict[str, object]:
     outermost = {override.name: override for override in overrides.values()}
     for name, override in outermost.items():
         method = state.get(name)
-        if inspect.ismethod(method):
+        if type(method) is MethodType:
             state[name] = _Substitute(method, when_pickled=override)
     hook = vars(module)["__getstate__"]
     state["__getstate__"] = _CopiedStateHook(hook, when_pickled=hook)
