@@ -4,8 +4,8 @@ Each rank's shard has shape ``(N, C, ...)``. All statistics, sums and parameters
 and at least float32 precision. ``invstd`` is ``1 / sqrt(variance + eps)``.
 
 PyTorch only has kernels for these steps on CUDA, where we run a self-check the first time they're
-used. If it fails, we fall back to ordinary operators. Both implementations follow the same steps,
-so the ranks' communication matches no matter which one each rank uses.
+used. If it fails, and on other devices, we use ordinary operators. Both implementations follow the
+same steps, so the ranks' communication matches no matter which one each rank uses.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from torch import Tensor
 from ..._core import passes_self_check
 
 # The kernels use an int32 for the number of elements per channel, summed across all ranks.
-MAX_COUNT = 2**30
+_MAX_COUNT = 2**30
 
 
 class ChannelStatistics(NamedTuple):
@@ -49,14 +49,20 @@ def non_channel_dims(x: Tensor) -> list[int]:
     return [0, *range(2, x.dim())]
 
 
+def _scale(statistics: ChannelStatistics, weight: Tensor | None) -> Tensor:
+    return statistics.invstd if weight is None else statistics.invstd * weight
+
+
 class PlainNormKernels:
     """Implements each step with ordinary operators."""
 
     def local_statistics(self, x: Tensor, eps: float) -> ChannelStatistics:
         """Return the statistics of a shard."""
         wide_dtype = torch.promote_types(x.dtype, torch.float32)
-        wide = x.to(wide_dtype)
-        var, mean = torch.var_mean(wide, non_channel_dims(x), correction=0)
+        dims = non_channel_dims(x)
+        # On CPUs, these two passes are several times faster than var_mean.
+        mean = x.mean(dims, dtype=wide_dtype)
+        var = (x - per_channel(mean, x)).square_().mean(dims)
         invstd = (var + eps).rsqrt()
         return ChannelStatistics(mean, invstd)
 
@@ -94,11 +100,9 @@ class PlainNormKernels:
     ) -> Tensor:
         """Apply batch norm to a shard."""
         y = x - per_channel(statistics.mean, x)
-        y = y * per_channel(statistics.invstd, x)
-        if weight is not None:
-            y = y * per_channel(weight, x)
+        y *= per_channel(_scale(statistics, weight), x)
         if bias is not None:
-            y = y + per_channel(bias, x)
+            y += per_channel(bias, x)
         return y.to(x.dtype)
 
     def gradient_sums(self, grad: Tensor, x: Tensor, statistics: ChannelStatistics) -> Tensor:
@@ -106,7 +110,7 @@ class PlainNormKernels:
         centered = x - per_channel(statistics.mean, x)
         dims = non_channel_dims(x)
         plain_sum = grad.sum(dims, dtype=centered.dtype)
-        weighted_sum = (grad * centered).sum(dims)
+        weighted_sum = centered.mul_(grad).sum(dims)
         return torch.stack([plain_sum, weighted_sum])
 
     def input_gradient(
@@ -120,14 +124,13 @@ class PlainNormKernels:
     ) -> Tensor:
         """Return a shard's input gradient, given the full tensor's sums and element count."""
         plain_mean, weighted_mean = (sums / count).unbind()
-        centered = x - per_channel(statistics.mean, x)
         slope = weighted_mean * statistics.invstd.square()
-        # The two subtracted terms are the gradients through the mean and through the variance.
-        result = grad - per_channel(plain_mean, x)
-        result = result - centered * per_channel(slope, x)
-        result *= per_channel(statistics.invstd, x)
-        if weight is not None:
-            result *= per_channel(weight, x)
+        # Work in place, so that we only allocate one tensor of the shard's size.
+        result = x - per_channel(statistics.mean, x)
+        result *= per_channel(-slope, x)  # The gradient through the variance.
+        result -= per_channel(plain_mean, x)  # The gradient through the mean.
+        result += grad
+        result *= per_channel(_scale(statistics, weight), x)
         return result.to(x.dtype)
 
 
@@ -191,8 +194,11 @@ _PLAIN = PlainNormKernels()
 _FUSED = FusedNormKernels()
 
 
-def choose_kernels(x: Tensor) -> PlainNormKernels:
-    """Return the fused kernels if they pass the self-check for ``x``'s device and dtype."""
+def choose_kernels(x: Tensor, eps: float) -> PlainNormKernels:
+    """Return the fused kernels if they support the full tensor ``x`` and pass the self-check."""
+    # Without a positive eps, a channel that's constant within a shard has an infinite invstd there.
+    if not x.is_cuda or eps <= 0 or x.numel() > _MAX_COUNT * x.shape[1]:
+        return _PLAIN
     compare = partial(_compare, x.device, x.dtype)
     if passes_self_check("A SyncBatchNorm kernel", x.device, x.dtype, compare):
         return _FUSED

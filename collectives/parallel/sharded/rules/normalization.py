@@ -1,12 +1,13 @@
 """Rules for normalization layers, which combine their statistics across ranks.
 
-Batch, group and instance norm all compute local moments, combine them with a differentiable
-all-reduce, and apply an affine transform. The two autograd functions for this, ``_Moments`` and
-``_Affine``, use the fused batch norm kernels, save only the input, and round the input gradient of
-fp16/bf16 tensors only once.
+Batch norm follows the same steps as ``nn.SyncBatchNorm``, in a single autograd function. Activation
+checkpointing therefore recomputes it, and updates its running statistics, exactly as often as it
+would for PyTorch's kernel.
 
-On CUDA, launching many small kernels is expensive, so batch norm follows the same steps as
-``nn.SyncBatchNorm`` instead.
+Group and instance norm compute local moments, combine them with a differentiable all-reduce, and
+apply an affine transform. So does batch norm's double backward. The two autograd functions for
+this, ``_Moments`` and ``_Affine``, use PyTorch's batch norm kernels, save only the input, and round
+the input gradient of fp16/bf16 tensors only once.
 """
 
 from __future__ import annotations
@@ -25,7 +26,6 @@ from ..local import assemble, localize, relayout, replicate
 from ..tensor import ShardedTensor, layout_of
 from ..transfer import communicating, memory_format_of, sum_over
 from .batch_norm_kernels import (
-    MAX_COUNT,
     ChannelStatistics,
     PlainNormKernels,
     RunningStatistics,
@@ -67,20 +67,16 @@ def _batch_norm(
     require(x.dim() > 1, "an input with a channel dimension")
     require(channel_dim(x) not in layout.splits, "unsharded channels")
     require(x.numel() > 0, "a non-empty tensor")
+    per_channel_arguments = (running_mean, running_var, weight, bias)
+    if training:
+        _require_kernel_arguments(x, per_channel_arguments)
     layout = without_empty_shards(layout)
     local = localize(x, layout)
-    per_channel_arguments = (running_mean, running_var, weight, bias)
 
-    if training and _fits_fused_kernels(x, per_channel_arguments, eps):
+    if training:
         running = RunningStatistics(running_mean, running_var, momentum)
-        y = _FusedBatchNorm.apply(local, weight, bias, layout, running, eps)
-    elif training:
-        parameters = _NormOptions(weight, bias, eps)
-        y, mean, var = _normalize(local, layout, parameters)
-        count = x.numel() // x.shape[1]
-        unbiased_var = var * count / (count - 1)
-        _update_running_statistic(running_mean, mean, momentum)
-        _update_running_statistic(running_var, unbiased_var, momentum)
+        kernels = choose_kernels(x, eps)
+        y = _BatchNorm.apply(local, weight, bias, layout, running, eps, kernels)
     else:
         replicated = [replicate(argument, layout) for argument in per_channel_arguments]
         y = func(local, *replicated, training=False, momentum=momentum, eps=eps)
@@ -89,13 +85,6 @@ def _batch_norm(
             y.register_hook(match_format)
     result = assemble(y, layout, like=x)
     return relayout(result, layout_of(x))
-
-
-def _update_running_statistic(running: Tensor | None, value: Tensor, momentum: float) -> None:
-    if running is not None:
-        # Like the native kernel, update the buffer without incrementing its version.
-        updated = running.double().lerp(value, momentum)
-        running.data.copy_(updated)
 
 
 @function_rule(F.group_norm)
@@ -166,7 +155,7 @@ def _normalize_each_sample(
     if bias is not None:
         bias = bias.repeat(sample_count)
     repeated = _NormOptions(weight, bias, eps)
-    y, _, _ = _normalize(folded, layout, repeated, group_size)
+    y = _normalize(folded, layout, repeated, group_size)
     return y.view(local.shape)
 
 
@@ -211,15 +200,8 @@ def _layer_norm(func: Function, x: Tensor, shape: Sequence[int], **options: Any)
 # ---- cross-rank statistics -----------------------------------------------------------------------
 
 
-def _normalize(
-    x: Tensor, layout: Layout, parameters: _NormOptions, group_size: int = 1
-) -> tuple[Tensor, Tensor, Tensor]:
-    """Normalize each group of ``group_size`` channels of an ``(N, C, ...)`` shard.
-
-    Returns:
-        The normalized shard, the global mean and the global biased variance. The last two have
-        shape ``(C,)``.
-    """
+def _normalize(x: Tensor, layout: Layout, parameters: _NormOptions, group_size: int = 1) -> Tensor:
+    """Normalize each group of ``group_size`` channels of an ``(N, C, ...)`` shard."""
     local_mean, local_var, proxy = _Moments.apply(x)
     mean, var = _combine_moments(local_mean, local_var, layout, group_size)
 
@@ -236,8 +218,8 @@ def _normalize(
     stacked = torch.stack([scale, shift])
     stacked = replicate(stacked, layout)
     scale, shift = stacked.to(proxy.dtype)
-    y = _Affine.apply(x, proxy, center, scale, shift)
-    return y, mean.detach(), var.detach()
+    y: Tensor = _Affine.apply(x, proxy, center, scale, shift)
+    return y
 
 
 def _combine_moments(
@@ -366,27 +348,19 @@ class _Affine(torch.autograd.Function):
         return None, grad_proxy, None, grad_scale, grad_shift
 
 
-# ---- batch norm on CUDA --------------------------------------------------------------------------
+# ---- batch norm in training mode -----------------------------------------------------------------
 
 
-def _fits_fused_kernels(x: Tensor, arguments: Sequence[Tensor | None], eps: float) -> bool:
-    """Return whether we can use ``_FusedBatchNorm``. Its kernels don't validate their arguments."""
-    if not x.is_cuda or not x.is_floating_point():
-        return False
-    # Without a positive eps, a channel that's constant within a shard has an infinite invstd there.
-    if eps <= 0:
-        return False
-    channel_count = x.shape[1]
-    if x.numel() > MAX_COUNT * channel_count:
-        return False
+def _require_kernel_arguments(x: Tensor, arguments: Sequence[Tensor | None]) -> None:
+    """Leave unusual arguments to PyTorch, since ``_BatchNorm``'s kernels don't validate them."""
+    require(x.is_floating_point(), "a real floating-point tensor")
     for argument in arguments:
         if argument is None:
             continue
-        if isinstance(argument, ShardedTensor) or not argument.is_floating_point():
-            return False
-        if argument.shape != (channel_count,) or argument.device != x.device:
-            return False
-    return True
+        is_plain = argument.is_floating_point() and not isinstance(argument, ShardedTensor)
+        require(is_plain, "plain floating-point parameters and buffers")
+        matches_input = argument.shape == x.shape[1:2] and argument.device == x.device
+        require(matches_input, "one value per channel, on the input's device")
 
 
 def _as_vector(x: Tensor | None, dtype: torch.dtype) -> Tensor | None:
@@ -414,7 +388,7 @@ def _gather_statistics(
     return ChannelStatistics(mean, invstd), counts.squeeze(1)
 
 
-class _FusedBatchNorm(torch.autograd.Function):
+class _BatchNorm(torch.autograd.Function):
     """Training-mode batch norm for a shard, with one collective per mesh axis in each pass.
 
     The weight and bias gradients come from the same all-reduced sums as the input gradient, so
@@ -430,8 +404,8 @@ class _FusedBatchNorm(torch.autograd.Function):
         layout: Layout,
         running: RunningStatistics,
         eps: float,
+        kernels: PlainNormKernels,
     ) -> Tensor:
-        kernels = choose_kernels(x)
         dense = x.contiguous(memory_format=memory_format_of(x))
         local = kernels.local_statistics(dense, eps)
         count = x.numel() // x.shape[1]
@@ -464,7 +438,7 @@ class _FusedBatchNorm(torch.autograd.Function):
     def backward(ctx: Any, grad: Tensor | None) -> tuple[Tensor | None, ...]:
         x, weight, mean, invstd = ctx.saved_tensors
         if grad is None:
-            return (None,) * 6
+            return (None,) * 7
 
         gradients: Sequence[Tensor | None]
         if torch.is_grad_enabled():  # The backward pass uses create_graph=True.
@@ -473,7 +447,7 @@ class _FusedBatchNorm(torch.autograd.Function):
             statistics = ChannelStatistics(mean, invstd)
             gradients = _fused_gradients(ctx.kernels, grad, x, weight, statistics, ctx.layout)
 
-        results: list[Tensor | None] = [None] * 6
+        results: list[Tensor | None] = [None] * 7
         for index, gradient in enumerate(gradients):
             if ctx.needs_input_grad[index]:  # A parameter that is None must not get a gradient.
                 results[index] = gradient
@@ -520,5 +494,5 @@ def _recorded_gradients(
     weight = weight.view_as(weight).requires_grad_()
     bias.requires_grad_()
     parameters = _NormOptions(weight, bias, eps)
-    y, _, _ = _normalize(x, layout, parameters)
+    y = _normalize(x, layout, parameters)
     return torch.autograd.grad(y, (x, weight, bias), grad, create_graph=True)

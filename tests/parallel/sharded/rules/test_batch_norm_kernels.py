@@ -1,4 +1,4 @@
-"""On CUDA, batch norm runs the kernels of SyncBatchNorm, and matches one process."""
+"""Batch norm matches a single process, both on CPUs and with SyncBatchNorm's CUDA kernels."""
 
 from __future__ import annotations
 
@@ -33,6 +33,10 @@ KERNELS = [
 Split = Callable[[Tensor], Tensor]
 
 
+def device() -> torch.device:
+    return accelerator.device() if torch.cuda.is_available() else torch.device("cpu")
+
+
 def make_split(world_size: int) -> Split:
     """Shard along two axes on four ranks. On three, leave one without rows."""
     mesh = Mesh((2, 2) if world_size == 4 else (world_size, 1))
@@ -50,11 +54,11 @@ def make_norm(cls: Any = nn.BatchNorm2d, **options: Any) -> nn.Module:
     norm: nn.Module = cls(4, momentum=0.3, **options)
     for parameter in norm.parameters():
         parameter.data.copy_(noise(4))
-    return norm.to(accelerator.device())
+    return norm.to(device())
 
 
 def make_input(*shape: int) -> Tensor:
-    return (noise(*shape) + 3).to(accelerator.device())
+    return (noise(*shape) + 3).to(device())
 
 
 def step(norm: nn.Module, full: Tensor, split: Split, order: int = 1) -> dict[str, Any]:
@@ -78,9 +82,7 @@ def check(norm: nn.Module, full: Tensor, split: Split, order: int = 1) -> None:
     torch.testing.assert_close(step(norm, full, split, order), expected, rtol=1e-9, atol=1e-9)
 
 
-@pytest.mark.slow
-@accelerator.ranks(1, 2, 3, 4, 5)
-def test_results_and_derivatives(world_size: int) -> None:
+def check_results_and_derivatives(world_size: int) -> None:
     warnings.simplefilter("error", KernelWarning)
     split = make_split(world_size)
     image = make_input(2, 4, 7, 5)
@@ -94,8 +96,24 @@ def test_results_and_derivatives(world_size: int) -> None:
 
 
 @pytest.mark.slow
-@accelerator.ranks(2)
-def test_half_precision_is_as_accurate_as_torch() -> None:
+@pytest.mark.ranks(1, 2, 3, 4, 5)
+def test_results_and_derivatives_on_cpus(world_size: int) -> None:
+    check_results_and_derivatives(world_size)
+
+
+@pytest.mark.slow
+@accelerator.ranks(1, 2, 3, 4, 5)
+def test_results_and_derivatives_on_gpus(world_size: int) -> None:
+    check_results_and_derivatives(world_size)
+
+
+@pytest.mark.parametrize("order", [1, 2])
+@pytest.mark.ranks(2)
+def test_checkpoint_that_ends_in_batch_norm_updates_the_statistics(order: int) -> None:
+    check(make_norm().double(), make_input(2, 4, 7, 5), make_split(2), order)
+
+
+def check_half_precision_is_as_accurate_as_torch() -> None:
     warnings.simplefilter("error", KernelWarning)
     split = make_split(2)
     # A shard has more elements in a channel than fp16 can count.
@@ -114,6 +132,18 @@ def test_half_precision_is_as_accurate_as_torch() -> None:
                 assert error <= 1.5 * baseline_error + 1e-4 * value.double().norm(), name
 
 
+@pytest.mark.slow
+@pytest.mark.ranks(2)
+def test_half_precision_on_cpus() -> None:
+    check_half_precision_is_as_accurate_as_torch()
+
+
+@pytest.mark.slow
+@accelerator.ranks(2)
+def test_half_precision_on_gpus() -> None:
+    check_half_precision_is_as_accurate_as_torch()
+
+
 @accelerator.ranks(2)
 def test_each_kernel_runs_once_without_a_host_sync() -> None:
     x = make_split(2)(make_input(2, 4, 7, 5).float())  # It does not require grad.
@@ -127,8 +157,7 @@ def test_each_kernel_runs_once_without_a_host_sync() -> None:
     assert [spy.call_count for spy in spies.values()] == [1] * len(KERNELS)
 
 
-@accelerator.ranks(2)
-def test_arguments_that_the_kernels_would_misread() -> None:
+def check_arguments_that_the_kernels_would_misread() -> None:
     split = make_split(2)
     image = make_input(2, 4, 7, 5)
     weight, bias = make_input(4, 2).unbind(1)  # They are not contiguous.
@@ -141,8 +170,18 @@ def test_arguments_that_the_kernels_would_misread() -> None:
     torch.testing.assert_close(full_tensor(normalize(split(image), 0.1)), normalize(image, 0.1))
     actual = full_tensor(normalize(split(constant_in_a_shard), 0.0))
     torch.testing.assert_close(actual, normalize(constant_in_a_shard, 1e-30))
-    with pytest.raises(RuntimeError, match="size"):
+    with pytest.raises(RuntimeError, match="running_mean should contain 3 elements not 4"):
         make_norm().double()(split(image[:, :3]))
+
+
+@pytest.mark.ranks(2)
+def test_unusual_arguments_on_cpus() -> None:
+    check_arguments_that_the_kernels_would_misread()
+
+
+@accelerator.ranks(2)
+def test_unusual_arguments_on_gpus() -> None:
+    check_arguments_that_the_kernels_would_misread()
 
 
 @pytest.mark.slow
