@@ -45,11 +45,21 @@ if TYPE_CHECKING:
 
 _SAMPLED_WEIGHTS = 8
 _VALUES_PER_WEIGHT = 256
-_VALUES_PER_OPERAND = 4096
+_CHUNK_SIZE = 2**20  # Operands are compared in chunks of this many values, to limit memory use.
 # Each rank may compute its own copy of a float operand, e.g. a teacher's output, and GPUs can round
 # differently. So we allow the copies to differ by this fraction of their largest value.
 _OPERAND_TOLERANCE = 0.05
 _FILL_VALUE = 1e4  # Anything this large may be a mask's fill value, so it doesn't set the scale.
+
+_MODEL_ON_ONE_RANK = (
+    "All ranks that split a sample must make this call. To evaluate a converted model's current"
+    " weights on one rank, use collectives.parallel.remove_parallelism(copy.deepcopy(model))."
+)
+_OPERAND_ON_ONE_RANK = (
+    "To combine a sharded tensor with a plain one on only some ranks, first call"
+    " collectives.parallel.full_tensor on all ranks and use its result. Otherwise, the operation"
+    " waits for every rank, to check that they have the same plain tensor."
+)
 
 # Reading an accelerator tensor forces a device sync, so we only do it for these Exchanges, whose
 # converted model is in one of its first steps.
@@ -64,13 +74,15 @@ def is_replicated(
     exchange: Exchange,
     axes: Sequence[Axis],
     operation: str,
+    *,
+    hint: str = _MODEL_ON_ONE_RANK,
     **options: object,
 ) -> bool:
     """Return whether all ranks along ``axes`` have bitwise identical tensors.
 
     Every rank must call this function. Checksums are computed on the host, so each accelerator
     tensor costs one device-to-host synchronization. Raises ``ExchangeMismatch`` if ``operation`` or
-    ``options`` differ across ranks.
+    ``options`` differ across ranks. If the call fails, ``hint`` is added to the error.
     """
     local_checksum = checksum(tensors)
     group = group_along(exchange.topology, exchange.rank, axes, operation)
@@ -78,11 +90,7 @@ def is_replicated(
     try:
         (checksums,) = gather_integers(exchange, call_key, [local_checksum], group)
     except ExchangeError as error:
-        error.args = (
-            f"{error}\nAll ranks that split a sample must make this call. To evaluate a converted"
-            " model's current weights on one rank, use"
-            " collectives.parallel.remove_parallelism(copy.deepcopy(model)).",
-        )
+        error.args = (f"{error}\n{hint}",)
         raise
     return all(other == local_checksum for other in checksums)
 
@@ -95,7 +103,7 @@ def check_same_sample(
     **options: object,
 ) -> None:
     """Raise ``ExchangeMismatch`` on all ranks along ``axes`` if their batches differ."""
-    if is_replicated(tensors, exchange, axes, operation, **options):
+    if is_replicated(tensors, exchange, axes, operation, hint=_MODEL_ON_ONE_RANK, **options):
         return
     raise rank_error(
         exchange,
@@ -144,34 +152,49 @@ def can_inspect(x: Tensor, exchange: Exchange) -> bool:
 
 
 def check_same_operand(x: Tensor, exchange: Exchange, axes: Sequence[int]) -> None:
-    """Raise on all ranks along ``axes`` if a sample of the plain tensor ``x`` differs."""
-    if isinstance(x, torch.nn.Parameter) or inside_backward() or not can_inspect(x, exchange):
+    """Raise on all ranks along ``axes`` if the plain tensor ``x`` differs by more than rounding."""
+    # Treat a 0-D tensor like a Python number, which one rank can use without the others.
+    if x.dim() == 0 or isinstance(x, torch.nn.Parameter):
+        return
+    if inside_backward() or not can_inspect(x, exchange):
         return
     # Hide these operators from selective checkpointing, which would expect them when recomputing.
     with disable_dispatch_modes(), torch.no_grad():
-        # Unlike sample_values, indexing doesn't allocate an expanded tensor at full size.
-        odd_step = x.numel() // _VALUES_PER_OPERAND | 1
-        positions = torch.arange(0, x.numel(), odd_step, device="cpu")
-        indices = torch.unravel_index(positions, (1, *x.shape))  # A scalar needs a dimension.
-        values = x[None][indices].cpu().real.float().nan_to_num()
+        # Skip the repeats in an expanded tensor, which flatten would allocate.
+        distinct = x[tuple(slice(None) if stride else 0 for stride in x.stride())]
+        chunks = distinct.flatten().split(_CHUNK_SIZE)
+        operation = "ShardedTensor's check of a plain operand"
+        shape = tuple(x.shape)
+        if is_replicated(chunks, exchange, axes, operation, hint=_OPERAND_ON_ONE_RANK, shape=shape):
+            return
+        difference = _largest_difference(x, exchange, axes)
+    if difference:
+        raise rank_error(
+            exchange,
+            "ShardedTensor",
+            f"a plain {x.dtype} operand of shape {shape} differs by up to {difference:.3g} across"
+            " ranks, so the result would mix their values",
+            "Compute the entire tensor identically on each rank, e.g. from a torch.Generator with"
+            " the same seed. If each rank only fills in its own rows, wrap it in shard(...,"
+            f" check=False). {see_docs('errors.md#different-samples')}",
+            kind=ExchangeMismatch,
+        )
+
+
+def _largest_difference(x: Tensor, exchange: Exchange, axes: Sequence[int]) -> float:
+    """Return how much ``x`` differs across ranks, or 0 if rounding could explain it."""
+    tolerance = _OPERAND_TOLERANCE if x.is_floating_point() else 0
+    largest = scale = 0.0
+    for chunk in x.flatten().split(_CHUNK_SIZE):
+        values = chunk.cpu().real.float().nan_to_num()
         extremes = torch.stack([values, -values])
         for axis in axes:
             extremes = exchange.all_reduce(extremes, "max", axis=axis)
         spread = extremes.sum(0)
         magnitudes = extremes.amax(0)
-        scale = magnitudes.where(magnitudes < _FILL_VALUE, 0).max()
-        tolerance = _OPERAND_TOLERANCE * magnitudes.maximum(scale) if x.is_floating_point() else 0
-        if (spread <= tolerance).all():
-            return
-    raise rank_error(
-        exchange,
-        "ShardedTensor",
-        f"a plain {x.dtype} operand of shape {tuple(x.shape)} differs by up to {spread.max():.3g}"
-        " across the ranks that share the sharded tensor, so the result would mix their values",
-        "Give these ranks the same tensor. If it's random, sample it with a torch.Generator that"
-        f" has the same seed on all of them. {see_docs('errors.md#different-samples')}",
-        kind=ExchangeMismatch,
-    )
+        largest = max(largest, spread.where(spread > tolerance * magnitudes, 0).max().item())
+        scale = max(scale, magnitudes.where(magnitudes < _FILL_VALUE, 0).max().item())
+    return largest if largest > tolerance * scale else 0
 
 
 # ---- weights -------------------------------------------------------------------------------------

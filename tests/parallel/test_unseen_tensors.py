@@ -13,8 +13,15 @@ from torch.utils.checkpoint import checkpoint, create_selective_checkpoint_conte
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Mesh, Ring
-from collectives.errors import ArgumentError, ExchangeMismatch
-from collectives.parallel import context_parallel, domain_parallel, from_local, full_tensor, shard
+from collectives.errors import ArgumentError, ExchangeError, ExchangeMismatch
+from collectives.parallel import (
+    context_parallel,
+    domain_parallel,
+    from_local,
+    full_tensor,
+    shard,
+    to_local,
+)
 from collectives.testing import simulate
 from tests.support import accelerator
 from tests.support.sharded import noise
@@ -86,6 +93,71 @@ def test_operands_may_differ_by_rounding_and_across_replicas() -> None:
             torch.testing.assert_close(full_tensor(y + bias), FIELD + bias, equal_nan=True)
 
     simulate(4, program)
+
+
+@pytest.mark.parametrize("dtype", [torch.bool, torch.float32], ids=str)
+def test_a_sparse_mask_that_differs_raises(dtype: torch.dtype) -> None:
+    image = torch.ones(1025, 1024)
+
+    def sparse_mask(seed: int) -> Tensor:
+        mask = torch.zeros(image.shape, dtype=dtype)
+        mask[-1, 40 * seed : 40 * seed + 20] = 1
+        return mask
+
+    def program(adapter: Adapter) -> float:
+        y = shard(image, Exchange(Ring, adapter), {1: "ring"})
+        with pytest.raises(ExchangeMismatch, match="differs by up to 1 "):
+            y * sparse_mask(adapter.rank)
+        return (y * sparse_mask(0)).sum().item()
+
+    assert simulate(2, program) == [20, 20]
+
+
+def test_ranks_may_fill_in_only_their_own_rows() -> None:
+    def program(adapter: Adapter) -> Tensor:
+        exchange = Exchange(Ring, adapter)
+        y = shard(FIELD, exchange, {3: "ring"})
+        target = FIELD.cos() * (torch.arange(8) // 4 == exchange.rank)
+        with pytest.raises(ExchangeMismatch, match=r"shard\(\.\.\., check=False\)"):
+            F.mse_loss(y, target)
+        return F.mse_loss(y, shard(target, exchange, {3: "ring"}, check=False))
+
+    torch.testing.assert_close(simulate(2, program), [F.mse_loss(FIELD, FIELD.cos())] * 2)
+
+
+def test_equal_operands_may_have_different_strides() -> None:
+    mask = random_mask(0)[:, :1].expand(FIELD.shape)
+
+    def program(adapter: Adapter) -> Tensor:
+        y = shard(FIELD, Exchange(Ring, adapter), DIMS)
+        return full_tensor(y * (mask.contiguous() if adapter.rank else mask))
+
+    torch.testing.assert_close(simulate(2, program), [FIELD * mask] * 2)
+
+
+@pytest.mark.ranks(2)
+def test_one_rank_can_use_a_scalar_operand(rank: int) -> None:
+    y = shard(FIELD, Exchange(Ring, RawDDPAdapter(), timeout=5), DIMS)
+    if rank == 0:
+        assert to_local(y * torch.tensor(255.0)).equal(255 * FIELD[:, :, :3])
+    torch.distributed.barrier()
+
+
+@pytest.mark.parametrize("other_rank", ["exits", "communicates"])
+def test_an_operand_on_one_rank_is_explained(other_rank: str) -> None:
+    def program(adapter: Adapter, gathers: bool) -> Tensor | None:
+        exchange = Exchange(Ring, adapter)
+        y = shard(FIELD, exchange, DIMS)
+        if gathers:
+            y = full_tensor(y)
+        result = y * FIELD if exchange.rank == 0 else None
+        if other_rank == "communicates":
+            _ = exchange.all_reduce(torch.zeros(1))
+        return result
+
+    with pytest.raises(ExchangeError, match="check of a plain operand"):
+        simulate(2, partial(program, gathers=False))
+    torch.testing.assert_close(simulate(2, partial(program, gathers=True))[0], FIELD * FIELD)
 
 
 def test_selective_checkpointing_does_not_see_the_comparison() -> None:

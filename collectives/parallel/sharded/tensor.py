@@ -88,9 +88,10 @@ class ShardedTensor(Tensor):
     that's reported. A result with no sharded dimension, such as a loss, is a plain tensor.
 
     All ranks that share the tensor must run the same operations on it and compute the same loss.
-    Any plain tensor you combine it with must be identical on those ranks, and a spot check raises
-    ``ExchangeMismatch`` if it isn't. After ``backward()``, the **mean** of a parameter's ``grad``
-    across ranks, which is what DDP computes, equals the single-process gradient.
+    Any plain tensor you combine it with must be identical on those ranks, and a check raises
+    ``ExchangeMismatch`` if it isn't. Like Python numbers, 0-D tensors aren't checked. After
+    ``backward()``, the **mean** of a parameter's ``grad`` across ranks, which is what DDP computes,
+    equals the single-process gradient.
 
     Unlike with ``DTensor``, :func:`to_local` and :func:`full_tensor` are functions rather than
     methods. They also accept plain tensors, which is what you get instead of sharded ones when
