@@ -34,6 +34,7 @@ operations that gather the full tensor.
 # - metrics          keeps torchmetrics from counting a sample once per shard.
 # - conversion       records the changes made to a model so that they can be undone.
 # - overrides        replaces a method on a single module.
+# - encoder          zeroes nn.TransformerEncoder's padded tokens, like its fast path.
 # - arguments        binds a call's arguments to their names.
 # - axes             normalizes mesh axes.
 # - sequence         assigns tokens to ranks.

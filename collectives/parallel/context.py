@@ -12,6 +12,7 @@ from ._core import disable_compile, pickled_class, rank_error
 from .axes import as_axes
 from .consistency import comparable_inputs
 from .conversion import Attachment, find_conversions
+from .encoder import convert_encoders
 from .huggingface.fused_loss import check_fusable, fuse_loss
 from .huggingface.hub_kernels import guard_kernels
 from .huggingface.model import convert_model
@@ -129,6 +130,7 @@ def context_parallel[M: nn.Module](
     else:
         assert embedding is not None
         _EmbeddingHooks(conversion).register(embedding)
+    convert_encoders(conversion)
     if hasattr(base, "generate"):
         conversion.add_override(_UnshardedMethod(conversion, "generate"))
     conversion.attach()

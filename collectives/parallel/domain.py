@@ -33,6 +33,7 @@ from .consistency import (
 )
 from .conversion import Conversion
 from .distribute import shard_along, sorted_dims
+from .encoder import convert_encoders
 from .huggingface.hub_kernels import guard_kernels
 from .overrides import Override
 from .sharded import ShardedTensor
@@ -112,6 +113,7 @@ def domain_parallel[M: nn.Module](
             f" ('encode', 'decode'), got {methods!r}"
         )
     conversion = Conversion(model, exchange, tuple(dims.values()), operation="domain_parallel")
+    convert_encoders(conversion)
     for name in methods:
         conversion.add_override(_ShardedMethod(conversion, name, dict(dims)))
     conversion.attach()

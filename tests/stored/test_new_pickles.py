@@ -53,7 +53,7 @@ PERMANENT_NAMES = """
     parallel.mixed_precision_forward parallel.parameters parallel.sequence_conversion
     parallel.shard_positions parallel.sharded_forward parallel.sharded_method
     parallel.state_with_overrides parallel.text_conversion parallel.token_arguments
-    parallel.unsharded_method
+    parallel.unsharded_method parallel.encoder_forward
 """
 
 
