@@ -65,6 +65,13 @@ _OPERAND_ON_ONE_RANK = (
 # converted model is in one of its first steps.
 warming_up: weakref.WeakSet[Exchange] = weakref.WeakSet()
 
+# The generators whose state shard() replaced with another rank's, and a checksum of each new state.
+# An entry is dropped when a converted model or a sharded tensor needs the shared generators, since
+# we then expect their states to change.
+replaced_generators: weakref.WeakKeyDictionary[Exchange, dict[str, int]] = (
+    weakref.WeakKeyDictionary()
+)
+
 
 # ---- samples -------------------------------------------------------------------------------------
 
@@ -266,14 +273,8 @@ def share_random_state(exchange: Exchange, axes: Sequence[Axis], device: torch.d
     Ranks that split a sample must generate the same random numbers, e.g. for stochastic depth or a
     random crop.
     """
-    states = {
-        "torch": torch.get_rng_state(),
-        "random": _get_python_state(),
-        "numpy": _get_numpy_state(),
-    }
-    if device.type != "cpu":
-        states["device"] = torch.get_device_module(device).get_rng_state(device)
-    states = _from_first_rank(states, exchange, axes)
+    replaced_generators.pop(exchange, None)
+    states = _from_first_rank(_get_states(device), exchange, axes)
 
     # Clone the states, since they may be views into one receive buffer and set_rng_state ignores
     # storage offsets.
@@ -282,6 +283,29 @@ def share_random_state(exchange: Exchange, axes: Sequence[Axis], device: torch.d
         torch.get_device_module(device).set_rng_state(states["device"].clone(), device)
     _set_python_state(states["random"])
     _set_numpy_state(states["numpy"])
+
+
+def share_and_watch_random_state(
+    exchange: Exchange, axes: Sequence[Axis], device: torch.device
+) -> None:
+    """Like :func:`share_random_state`, but record which of this rank's generators that replaced.
+
+    Those would have given each rank its own noise, which the user's code may still count on.
+    """
+    earlier = replaced_generators.get(exchange, {})
+    own = _state_checksums(exchange)
+    share_random_state(exchange, axes, device)
+    shared = _state_checksums(exchange)
+    replaced = [name for name in own if name in earlier or own[name] != shared[name]]
+    replaced_generators[exchange] = {name: shared[name] for name in replaced}
+
+
+def used_replaced_generator(exchange: Exchange) -> bool:
+    """Return whether the user's code has sampled from a generator since shard() replaced it."""
+    replaced = replaced_generators.get(exchange)
+    if not replaced or is_capturing():
+        return False
+    return not replaced.items() <= _state_checksums(exchange).items()
 
 
 def share_random_state_in_replays(
@@ -314,6 +338,21 @@ def _from_first_rank[T](tree: T, exchange: Exchange, axes: Sequence[Axis]) -> T:
         for axis in axes:
             tree = exchange.broadcast(tree, 0, axis=axis, shapes="same")
     return tree
+
+
+def _get_states(device: torch.device) -> dict[str, Tensor]:
+    states = {
+        "torch": torch.get_rng_state(),
+        "random": _get_python_state(),
+        "numpy": _get_numpy_state(),
+    }
+    if device.type != "cpu":
+        states["device"] = torch.get_device_module(device).get_rng_state(device)
+    return states
+
+
+def _state_checksums(exchange: Exchange) -> dict[str, int]:
+    return {name: checksum([state]) for name, state in _get_states(exchange.device).items()}
 
 
 # The Python and NumPy RNG states both consist of 32-bit words and a cached Gaussian sample, all of

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
+import numpy as np
 import pytest
 import torch
 import torch.nn.functional as F  # noqa: N812 - the conventional alias
@@ -214,6 +215,70 @@ def test_noise_from_synced_generators_raises(rank: int, rows: tuple[int, ...]) -
     generator = torch.Generator().manual_seed(rank)
     x = from_local(torch.randn(shape, generator=generator), exchange, DIMS)
     assert len(full_tensor(x).unique()) == x.numel()
+
+
+NOISES: dict[str, Callable[[Tensor], Tensor]] = {
+    "sum": lambda tile: tile + torch.randn_like(tile),
+    "mask": lambda tile: torch.rand_like(tile) < 0.5,
+    "numpy": lambda tile: tile + torch.from_numpy(np.random.rand(*tile.shape)),
+}
+
+
+@pytest.mark.parametrize("name", NOISES)
+@pytest.mark.ranks(2)
+def test_noise_after_shard_replaced_the_generators_raises(rank: int, name: str) -> None:
+    exchange = Exchange(Ring, RawDDPAdapter())
+    tile = FIELD.chunk(2, dim=3)[rank]
+    torch.manual_seed(rank)
+    np.random.seed(rank)
+    for _ in range(2):  # The second call finds the generators in sync.
+        shard(FIELD, exchange, DIMS)
+    from_local(tile, exchange, {3: "ring"})
+    with pytest.raises(ArgumentError, match=r"after shard\(\) gave all ranks the same random"):
+        from_local(NOISES[name](tile), exchange, {3: "ring"})
+
+
+@pytest.mark.ranks(3)
+def test_noise_on_the_result_of_from_local_matches_a_single_process(rank: int) -> None:
+    exchange = Exchange(Ring, RawDDPAdapter())
+    torch.manual_seed(0)
+    expected = [FIELD + torch.randn_like(FIELD) for _ in range(2)]
+    torch.manual_seed(rank)
+    shard(FIELD, exchange, DIMS)
+    for noisy in expected:
+        x = from_local(FIELD.chunk(3, dim=2)[rank], exchange, DIMS)
+        assert full_tensor(x + torch.randn_like(x)).equal(noisy)
+
+
+@pytest.mark.ranks(2)
+def test_other_random_numbers_after_shard_are_accepted(rank: int) -> None:
+    exchange = Exchange(Ring, RawDDPAdapter())
+    tile = FIELD.chunk(2, dim=2)[rank]
+    model = domain_parallel(nn.Dropout2d(), exchange, dims=DIMS)
+    generator = torch.Generator().manual_seed(rank)
+    for sample in model, F.dropout, lambda _: torch.rand(3, generator=generator):
+        torch.manual_seed(rank)
+        sample(shard(FIELD, exchange, DIMS))
+        assert full_tensor(from_local(tile, exchange, DIMS)).equal(FIELD)
+
+    torch.rand(())
+    assert full_tensor(from_local(tile, exchange, DIMS, check=False)).equal(FIELD)
+
+    exchange = Exchange(Ring, RawDDPAdapter())
+    torch.manual_seed(0)  # Ranks with the same seed already share their random numbers.
+    shard(FIELD, exchange, DIMS)
+    torch.rand(())
+    assert full_tensor(from_local(tile, exchange, DIMS)).equal(FIELD)
+
+
+@accelerator.ranks(2)
+def test_noise_after_shard_raises_on_accelerators(rank: int) -> None:
+    exchange = Exchange(Ring, RawDDPAdapter())
+    x = FIELD.to(exchange.device)
+    torch.manual_seed(rank)
+    shard(x, exchange, DIMS)
+    with pytest.raises(ArgumentError, match="the same random state"):
+        from_local(x + rank + torch.randn_like(x), exchange, DIMS)
 
 
 @pytest.mark.ranks(2)

@@ -14,6 +14,7 @@ import torch
 
 from .._core import disable_compile, is_capturing, rank_error
 from ..capture import captured_generator
+from ..consistency import replaced_generators
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -23,6 +24,7 @@ if TYPE_CHECKING:
 
 def sample_local_seed(layout: Layout) -> int:
     """Sample a seed that two ranks have in common if and only if they own the same rows."""
+    replaced_generators.pop(layout.exchange, None)
     seed = int(torch.randint(2**31, (), device="cpu"))
     for _, split in sorted(layout.splits.items()):
         seed = seed * len(split.group.ranks) + split.group.position

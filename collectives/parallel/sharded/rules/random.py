@@ -8,6 +8,7 @@ from torch import Tensor
 
 from ... import torch_internals as internals
 from ..._core import is_capturing
+from ...consistency import replaced_generators
 from ...torch_internals import Operator
 from ..dispatch import Function, function_rule, operator_rule, require
 from ..generators import sample_local_seed
@@ -70,6 +71,7 @@ def _fill_randomly(func: Operator, x: Tensor, *args: object, **kwargs: object) -
     has_sharded_parameter = any(isinstance(arg, ShardedTensor) for arg in args)
     require(not has_sharded_parameter, "a distribution whose parameters are not sharded")
 
+    replaced_generators.pop(layout.exchange, None)
     template = torch.empty_strided(x.shape, x.stride(), dtype=x.dtype, device=x.device)
     values = relayout(func(template, *args, **kwargs), layout)
     if internals.written_arguments(func, (x, *args), kwargs):
