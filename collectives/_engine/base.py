@@ -27,9 +27,10 @@ class ExchangeBase(Generic[TopologyT_co]):
     check_samples = True
     """Whether to check that ranks that split a sample load the same samples.
 
-    Halo operations, ``ring_attention`` and ``scan_states`` raise an error if a data loader's
-    sampler may give these ranks different samples. Set this to ``False`` if that's intended, e.g.
-    because each of the dataset's items is one rank's tile, or the loader only counts steps.
+    Halo operations, ``ring_attention``, ``scan_states`` and ``parallel.from_local`` raise an error
+    if a data loader's sampler may give these ranks different samples. Set this to ``False`` if
+    that's intended, e.g. because each of the dataset's items is one rank's tile, or the loader only
+    counts steps.
     """
 
     @property
