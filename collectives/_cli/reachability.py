@@ -127,12 +127,6 @@ def peers_to_try(rank: int, size: int) -> list[int]:
     return [(rank + distance) % size for distance in distances]
 
 
-def peers_that_try(rank: int, size: int) -> list[int]:
-    """Return the ranks that will try to connect to ``rank``. See :func:`peers_to_try`."""
-    distances = peers_to_try(0, size)
-    return [(rank - distance) % size for distance in distances]
-
-
 def try_peers(
     local: Network, peers: Mapping[int, Network], timeout: float
 ) -> list[ConnectionAttempt]:
@@ -187,13 +181,13 @@ def wait_for_store(host: str, port: int, timeout: float) -> Finding | None:
         time.sleep(0.1)
 
 
-def explain(network: Network, attempts: Mapping[int, ConnectionAttempt]) -> Iterator[Finding]:
-    """Explain why peers couldn't reach a rank. ``attempts`` maps each peer to its result.
+def explain(network: Network, attempts: list[ConnectionAttempt]) -> Iterator[Finding]:
+    """Explain why peers couldn't reach a rank, given their attempts to connect to it.
 
     The messages omit the rank's own address, so that ranks with the same problem are grouped under
     a single finding.
     """
-    failures = {attempt.failure for attempt in attempts.values()}
+    failures = {attempt.failure for attempt in attempts}
     failures.discard("")  # An empty string means success.
     if network.used is None or not failures:
         return
@@ -234,7 +228,7 @@ def explain(network: Network, attempts: Mapping[int, ConnectionAttempt]) -> Iter
 def check_families(networks: Mapping[int, Network]) -> Iterator[Finding]:
     """Check that gloo would use IPv4 on all ranks, or IPv6 on all ranks."""
     examples: dict[socket.AddressFamily, str] = {}
-    for rank, network in sorted(networks.items()):
+    for rank, network in networks.items():
         if network.used is None:
             continue
         address = network.used.endpoint.address
@@ -247,11 +241,11 @@ def check_families(networks: Mapping[int, Network]) -> Iterator[Finding]:
         )
 
 
-def _working_interface(network: Network, attempts: Mapping[int, ConnectionAttempt]) -> str | None:
+def _working_interface(network: Network, attempts: list[ConnectionAttempt]) -> str | None:
     """Return the rank's first alternative interface that all of its peers could reach."""
     for listener in network.alternatives:
         name = listener.interface
-        if all(name in attempt.reachable_interfaces for attempt in attempts.values()):
+        if all(name in attempt.reachable_interfaces for attempt in attempts):
             return name
     return None
 
