@@ -14,6 +14,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from ._attention_kernels import Tensors
+
+    # Maps each result's name to its actual and expected values.
+    Results = dict[str, tuple[Tensor, Tensor]]
 from ._attention_kernels import UNFUSED, Kernel, PackedLengths, packed_kernel
 
 # The (query count, key count) of each test sequence, keyed by is_causal. The counts deliberately
@@ -38,16 +41,9 @@ class _CheckConfig(NamedTuple):
     is_grouped: bool
 
 
-class _KernelResults(NamedTuple):
-    """A kernel's actual and expected results, in the same order as ``_RESULT_NAMES``."""
-
-    actual: Tensors
-    expected: Tensors
-
-
 def passes_check(
     name: str,
-    compare: Callable[[_CheckConfig, bool], _KernelResults],
+    compare: Callable[..., Results],
     query: Tensor,
     key: Tensor,
     value: Tensor,
@@ -65,56 +61,43 @@ def passes_check(
         is_grouped=is_grouped,
     )
 
-    def compare_all() -> dict[str, tuple[Tensor, Tensor]]:
-        results = {}
-        for is_causal in _TEST_LENGTHS:
-            actual, expected = compare(config, is_causal)
-            pairs = zip(actual, expected, strict=True)
-            for result, pair in zip(_RESULT_NAMES, pairs, strict=True):
-                results[f"{result} with is_causal={is_causal}"] = pair
-        return results
+    def compare_all() -> Results:
+        return compare(config, is_causal=True) | compare(config, is_causal=False)
 
     heads = "grouped heads" if is_grouped else "heads"
     description = f"{name} for {heads} of size {config.head_dim} and {config.value_dim}"
     return passes_self_check(description, query.device, query.dtype, compare_all)
 
 
-def compare_dense(
+def compare_dense(kernel: Kernel, config: _CheckConfig, *, is_causal: bool) -> Results:
+    """Run ``kernel`` and the reference on a batch of sequences with one length."""
+    lengths = _TEST_LENGTHS[is_causal][:1]
+    return _compare(kernel, config, lengths, batch_size=2, is_causal=is_causal)
+
+
+def compare_packed(config: _CheckConfig, *, is_causal: bool) -> Results:
+    """Run the packed kernel and the reference on sequences with different lengths."""
+    lengths = _TEST_LENGTHS[is_causal]
+    query_counts, key_counts = zip(*lengths, strict=True)
+    kernel = packed_kernel(PackedLengths.on_device(query_counts, key_counts, config.device))
+    return _compare(kernel, config, lengths, batch_size=1, is_causal=is_causal)
+
+
+def _compare(
     kernel: Kernel,
     config: _CheckConfig,
-    is_causal: bool,  # noqa: FBT001
-) -> _KernelResults:
-    """Run ``kernel`` and the reference on a batch of sequences with one length."""
-    queries, keys = _TEST_LENGTHS[is_causal][0]
-    inputs = _test_inputs(config, batch_size=2, queries=queries, keys=keys)
-    tiles = [_as_tile(x, config) for x in inputs]
+    lengths: Sequence[tuple[int, int]],
+    *,
+    batch_size: int,
+    is_causal: bool,
+) -> Results:
+    """Run ``kernel`` on the concatenated sequences, and the reference on each one."""
+    sequences = [_test_inputs(config, batch_size, queries, keys) for queries, keys in lengths]
+    tiles = [_as_tile(x, config) for x in _concatenate(sequences)]
     actual = _run_test(kernel, tiles, is_causal=is_causal)
-    expected = _run_test(UNFUSED, inputs, is_causal=is_causal)
-    return _KernelResults(actual, expected)
-
-
-def compare_packed(
-    config: _CheckConfig,
-    is_causal: bool,  # noqa: FBT001
-) -> _KernelResults:
-    """Run the packed kernel on concatenated sequences, and the reference on each one."""
-    query_counts = []
-    key_counts = []
-    sequences = []
-    results = []
-    for queries, keys in _TEST_LENGTHS[is_causal]:
-        query_counts.append(queries)
-        key_counts.append(keys)
-        inputs = _test_inputs(config, batch_size=1, queries=queries, keys=keys)
-        sequences.append(inputs)
-        results.append(_run_test(UNFUSED, inputs, is_causal=is_causal))
-
-    lengths = PackedLengths.on_device(query_counts, key_counts, config.device)
-    kernel = packed_kernel(lengths)
-    packed = [_as_tile(x, config) for x in _concatenate(sequences)]
-    actual = _run_test(kernel, packed, is_causal=is_causal)
-    expected = _concatenate(results)
-    return _KernelResults(actual, expected)
+    expected = [_run_test(UNFUSED, inputs, is_causal=is_causal) for inputs in sequences]
+    results = zip(_RESULT_NAMES, actual, _concatenate(expected), strict=True)
+    return {f"{name} with is_causal={is_causal}": (x, y) for name, x, y in results}
 
 
 def _concatenate(sequences: Sequence[Tensors]) -> list[Tensor]:

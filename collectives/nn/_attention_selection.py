@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING
 
 from torch import Tensor
 from torch.backends import cuda
@@ -11,9 +10,6 @@ from torch.nn.attention import SDPBackend
 
 from .._utils.capture import is_capturing
 from .._utils.torch_internals import sdpa_backend
-
-if TYPE_CHECKING:
-    pass
 from ._attention_checks import compare_dense, compare_packed, passes_check
 from ._attention_kernels import CPU_FLASH, CUDNN, EFFICIENT, FLASH, UNFUSED, Kernel
 
