@@ -13,7 +13,7 @@ triangles. Packing turns them into one causal call on tokens 0 to 8, with sequen
 from __future__ import annotations
 
 from functools import lru_cache
-from itertools import pairwise
+from itertools import batched, pairwise
 from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
@@ -22,7 +22,7 @@ from torch import Tensor
 
 from .._utils.capture import upload
 from .._utils.torch_internals import disable_dispatch_modes
-from ._attention_kernels import PackedLengths
+from ._attention_kernels import PackedLengths, as_batch, tokens_first
 from ._attention_tiles import MaskPattern, Tile, TileMask, plan_tiles
 
 if TYPE_CHECKING:
@@ -53,7 +53,7 @@ class TokenRows(NamedTuple):
         rows = x[self.samples, :, self.tokens]
         if isinstance(self.tokens, slice):
             return rows
-        return rows.transpose(0, 1).unsqueeze(0)
+        return as_batch(rows)
 
     def write_back(self, x: Tensor, rows: Tensor) -> None:
         """Write ``rows``, which came from :meth:`read` and was then modified, back into ``x``.
@@ -61,8 +61,7 @@ class TokenRows(NamedTuple):
         If :meth:`read` returned a view, ``x`` is already up to date and this does nothing.
         """
         if not isinstance(self.tokens, slice):
-            tokens_first = rows[0].transpose(0, 1)
-            x[self.samples, :, self.tokens] = tokens_first
+            x[self.samples, :, self.tokens] = tokens_first(rows)
 
     def add(self, x: Tensor, summand: Tensor) -> None:
         """Add ``summand`` to the selected tokens in ``x``, in place."""
@@ -121,17 +120,15 @@ def _single_call(tile: Tile) -> KernelCall:
     return KernelCall(queries, keys, tile.mask)
 
 
-def _find_packs(tiles: Sequence[Tile], batch_size: int, max_sequences: int) -> list[list[Tile]]:
+def _find_packs(tiles: Sequence[Tile], batch_size: int, max_sequences: int) -> list[Sequence[Tile]]:
     """Group the tiles into packs, each forming one call of at most ``max_sequences`` sequences."""
     all_samples = range(batch_size)
-    packs = []
+    packs: list[Sequence[Tile]] = []
     for chain in _find_chains(tiles):
         # Each tile counts as one sequence per sample.
         samples = all_samples[chain[0].batch]
         max_tiles = max(max_sequences // len(samples), 1)
-        for start in range(0, len(chain), max_tiles):
-            stop = start + max_tiles
-            packs.append(chain[start:stop])
+        packs += batched(chain, max_tiles, strict=False)
     return packs
 
 

@@ -143,14 +143,14 @@ def _flash_backward(
 def _packed_forward(lengths: PackedLengths, *qkv: Tensor, is_causal: bool, scale: float) -> Tensors:
     forward, _ = sdpa_operators("packed")
     output, lse, *_ = forward(
-        *[_tokens_first(x) for x in qkv],
+        *[tokens_first(x) for x in qkv],
         *lengths,
         dropout_p=0.0,
         is_causal=is_causal,
         return_debug_mask=False,
         scale=scale,
     )
-    return _as_batch(output), lse.unsqueeze(0)
+    return as_batch(output), lse.unsqueeze(0)
 
 
 def _packed_backward(
@@ -160,7 +160,7 @@ def _packed_backward(
     *inputs, lse = tensors
     rng_state = lse.new_empty(2, dtype=torch.uint64)  # Only used for dropout.
     grads = backward(
-        *[_tokens_first(x) for x in inputs],
+        *[tokens_first(x) for x in inputs],
         lse.squeeze(0),
         *lengths,
         dropout_p=0.0,
@@ -169,16 +169,16 @@ def _packed_backward(
         unused=rng_state.new_empty(()),
         scale=scale,
     )
-    return [_as_batch(grad) for grad in grads]
+    return [as_batch(grad) for grad in grads]
 
 
-def _tokens_first(x: Tensor) -> Tensor:
+def tokens_first(x: Tensor) -> Tensor:
     """View ``(1, heads, tokens, head_dim)`` as ``(tokens, heads, head_dim)``."""
     return x.squeeze(0).transpose(0, 1)
 
 
-def _as_batch(x: Tensor) -> Tensor:
-    """Undo :func:`_tokens_first`."""
+def as_batch(x: Tensor) -> Tensor:
+    """Undo :func:`tokens_first`."""
     return x.transpose(0, 1).unsqueeze(0)
 
 
