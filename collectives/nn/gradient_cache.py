@@ -140,14 +140,17 @@ def _run_chunks[T](
     inputs = _replace_batched_tensors(inputs, tensors)
     splits = [tensor.split(chunk_size) for tensor in tensors]
 
+    context_fn = partial(_checkpoint_contexts, checker)
     outputs = []
     for chunk in zip(*splits, strict=True):
         # If the chunks shared autocast's cached copy of a weight, that weight's gradient would be
         # accumulated in 16-bit precision.
         torch.clear_autocast_cache()
+        function = _Chunk(encoder, inputs, checker)
         with checker.checking():
-            output = _checkpoint_without_early_stop(
-                _Chunk(encoder, inputs, checker), chunk, checker
+            # Recompute all the way to the outputs, so that we can compare them.
+            output = checkpoint(
+                function, *chunk, use_reentrant=False, context_fn=context_fn, early_stop=False
             )
         checker.check_graph(outputs=_batched_tensors(output), inputs=chunk)
         outputs.append(output)
@@ -156,16 +159,6 @@ def _run_chunks[T](
     pieces = [_batched_tensors(output) for output in outputs]
     concatenated = [torch.cat(column) for column in zip(*pieces, strict=True)]
     return _replace_batched_tensors(cast("T", outputs[0]), concatenated)
-
-
-def _checkpoint_without_early_stop(
-    function: _Chunk, chunk: Sequence[Tensor], checker: EncoderChecker
-) -> Any:
-    """Run a checkpoint that recomputes all the way to the outputs, so that we can compare them."""
-    context_fn = partial(_checkpoint_contexts, checker)
-    return checkpoint(
-        function, *chunk, use_reentrant=False, context_fn=context_fn, early_stop=False
-    )
 
 
 class _Chunk:
@@ -183,13 +176,12 @@ class _Chunk:
         self._first_outputs: dict[int, Tensor] | None = None
 
     def __call__(self, *chunk: Tensor) -> object:
-        if self._first_outputs is not None:
-            output = self._encode(chunk)
-            self._checker.check_outputs(self._first_outputs, _batched_tensors(output))
-            return output
-
         output = self._encode(chunk)
-        self._first_outputs = self._checker.outputs_to_compare(_batched_tensors(output))
+        tensors = _batched_tensors(output)
+        if self._first_outputs is None:
+            self._first_outputs = self._checker.outputs_to_compare(tensors)
+        else:
+            self._checker.check_outputs(self._first_outputs, tensors)
         return output
 
     def _encode(self, chunk: Sequence[Tensor]) -> object:
