@@ -237,7 +237,7 @@ def record_checkpointed_call(node: Any, label: Label) -> None:
 
 def _call_key(label: Label) -> object:
     # The line tells a repeat from a Function's backward that sends gradients with the same options.
-    return label.description.without_tensors(), str(label.call_site)
+    return label.description.call_fields, str(label.call_site)
 
 
 def _pass_kind_in_backward(call: Call, label: Label) -> int:
