@@ -74,9 +74,8 @@ def connect(
         RuntimeError: The store is unreachable.
         MalformedRecord: The store contains a value that no rank would write.
     """
-    connector = _Connector(store, sorted(ranks), timeout)
     with ExitStack() as listener, ExitStack() as on_failure:
-        on_failure.callback(connector.close)
+        connector = _Connector(store, sorted(ranks), timeout, on_failure)
         try:
             connector.gather_endpoints(listener)
             connector.all_gather("connect", connector.connect, bool)
@@ -115,7 +114,9 @@ class _Connector:
     and don't read its memory until it passes both.
     """
 
-    def __init__(self, store: CheckedStore, ranks: list[int], timeout: float) -> None:
+    def __init__(
+        self, store: CheckedStore, ranks: list[int], timeout: float, on_failure: ExitStack
+    ) -> None:
         self._store = store
         self._rank = store.rank
         self._ranks = ranks
@@ -125,7 +126,7 @@ class _Connector:
         self._token_buffer = ctypes.create_string_buffer(self._token.encode())
         self._endpoints: dict[int, _ProcessClaim] = {}
         self._addresses: dict[int, int] = {}  # Where each authenticated peer keeps its token.
-        self._sockets: list[socket.socket] = []
+        self._on_failure = on_failure  # Closes the connections unless all steps succeed.
         self.connections: dict[int, PeerSocket] = {}
 
     def all_gather(self, name: str, step: Callable[[], object], kind: type) -> dict[int, Any]:
@@ -173,8 +174,7 @@ class _Connector:
         for rank, endpoint in self._endpoints.items():
             if rank >= self._rank:
                 continue
-            sock = _new_socket()
-            self._sockets.append(sock)
+            sock = self._on_failure.enter_context(_new_socket())
             sock.connect(_socket_name(endpoint.token))
             pid = _pid_of_same_user(sock)
             if pid != endpoint.pid:
@@ -190,7 +190,7 @@ class _Connector:
             if len(self.connections) == peer_count:
                 return True
             sock, _ = self._listener.accept()
-            self._sockets.append(sock)
+            self._on_failure.enter_context(sock)
             try:
                 self._admit(sock)
             except OSError:
@@ -208,11 +208,6 @@ class _Connector:
             if not _is_readable(token, connection.pid, address):
                 return False
         return True
-
-    def close(self) -> None:
-        """Close all connections."""
-        for sock in self._sockets:
-            sock.close()
 
     def _admit(self, sock: socket.socket) -> None:
         """Keep an accepted socket if it's from a higher rank. Otherwise, raise ``OSError``."""
