@@ -16,10 +16,10 @@ import sys
 import time
 from contextlib import ExitStack, suppress
 from functools import partial
-from hashlib import sha256
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from ..._protocol.description import digest
 from ..._runtime.node import boot_id
 from ..._runtime.settings import intra_node_enabled
 
@@ -51,8 +51,8 @@ def node_identity() -> str:
             namespaces.append(link.stat().st_ino)
     except OSError:
         return ""
-    identity = repr((boot_id(), namespaces, os.geteuid()))
-    return sha256(identity.encode()).hexdigest()[:16]
+    facts = (boot_id(), namespaces, os.geteuid())
+    return f"{digest(facts):016x}"
 
 
 def connect(

@@ -11,10 +11,10 @@ import sys
 import time
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import ExitStack, suppress
-from hashlib import sha256
 from pathlib import Path
 from typing import NamedTuple
 
+from ..._protocol.description import digest
 from ..._runtime.node import boot_id
 
 TIMED_OUT = "no response"
@@ -130,7 +130,7 @@ def network_identity() -> str:
     # Include the addresses, since they're all that distinguishes VMs restored from the same
     # snapshot. Sort them because gVisor may list them in a different order each time.
     facts = (boot_id(), namespace, sorted(list_addresses()))
-    return sha256(repr(facts).encode()).hexdigest()[:16]
+    return f"{digest(facts):016x}"
 
 
 def listen(addresses: Iterable[str], sockets: ExitStack) -> list[SocketAddress]:
