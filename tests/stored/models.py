@@ -244,3 +244,19 @@ class WithSampler(pl.LightningModule):
 
     def configure_optimizers(self) -> Any:
         return torch.optim.SGD(self.parameters(), lr=0.1)
+
+
+def make_encoder() -> nn.TransformerEncoder:
+    """Return a tiny encoder whose weights don't depend on a random generator."""
+    layer = nn.TransformerEncoderLayer(2, 2, 1, dropout=0, batch_first=True)
+    encoder = nn.TransformerEncoder(layer, 1).double().eval().requires_grad_(False)
+    for x in encoder.parameters():
+        x.copy_(torch.arange(1, x.numel() + 1).sin().view_as(x))
+    return encoder
+
+
+def make_replica(**options: Any) -> dict[str, Any]:
+    """Return a model and an optimizer that lowers its weight by 1 per step."""
+    model = nn.ParameterDict({"weight": torch.zeros(())})
+    independent_replicas(model, Exchange(Ring, RawDDPAdapter(device="cpu")), **options)
+    return {"model": model, "optimizer": torch.optim.Adam(model.parameters(), lr=1.0)}

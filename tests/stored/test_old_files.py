@@ -17,7 +17,7 @@ from torch.testing import assert_close
 
 from collectives import Exchange, Ring, read_checkpoint
 from collectives.errors import CheckpointError, ContextError, ExchangeClosed
-from collectives.parallel import ShardedTensor, remove_parallelism
+from collectives.parallel import ShardedTensor, full_tensor, remove_parallelism
 from tests.stored.models import (
     BATCH,
     CHECKPOINT_KINDS,
@@ -31,6 +31,8 @@ from tests.stored.models import (
     WithHyperparameters,
     WithSampler,
     local_slice,
+    make_encoder,
+    make_replica,
     position,
     reference,
     reference_loss,
@@ -167,6 +169,17 @@ def test_sampler(folder: Path) -> None:
     assert model.batches == batches[1:]
 
 
+@pytest.mark.parametrize("folder", FOLDERS[3:], ids=lambda path: path.name)
+@pytest.mark.ranks(2)
+def test_mixed_steps(folder: Path, rank: int) -> None:
+    state = make_replica(allow_mixed_steps=True)
+    state["model"].rank_local_parameters.load(folder / "mixed_steps.ckpt", state)
+    assert state["model"]["weight"].item() == pytest.approx(-1 - rank)
+    state = make_replica()
+    with pytest.raises(CheckpointError, match="allow_mixed_steps=True"):
+        state["model"].rank_local_parameters.load(folder / "mixed_steps.ckpt", state)
+
+
 # ---- pickled models ------------------------------------------------------------------------------
 
 
@@ -201,6 +214,17 @@ def test_pickled_models_run_in_a_single_process(folder: Path, runtime: str) -> N
                 model(BATCH)
         else:
             assert_close(model(BATCH), reference_loss(kind, *reference(kind, STEPS)))
+
+
+@pytest.mark.filterwarnings("ignore:The PyTorch API of nested tensors")
+@pytest.mark.parametrize("folder", FOLDERS[3:], ids=lambda path: path.name)
+@pytest.mark.ranks(2)
+def test_converted_encoder(folder: Path) -> None:
+    encoder, exchange = load(folder / "encoder.pt")
+    assert not exchange.check_samples
+    x = torch.arange(16.0).double().cos().view(2, 4, 2)
+    padding = torch.arange(4) >= torch.tensor([[4], [1]])
+    assert_close(full_tensor(encoder(x, None, padding)), make_encoder()(x, None, padding))
 
 
 @pytest.mark.ranks(2)

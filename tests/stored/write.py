@@ -7,6 +7,8 @@ files. Never rewrite or edit a released set, because it stands for files that us
   checkout. The exception is ``early_read_with_check.pt``, which is 22354adb's ``early_read.pt``.
 - ``files_2`` is the first set whose pickles use ``restore_pickled``.
 - ``files_3`` stores a topology's attributes by name, and adds ``global_batch_sampler``.
+- ``files_4`` adds a checkpoint with mixed steps, a converted ``nn.TransformerEncoder`` and
+  ``check_samples``.
 """
 
 from __future__ import annotations
@@ -22,6 +24,7 @@ from torch.multiprocessing.spawn import start_processes
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Mesh, Ring
+from collectives.parallel import domain_parallel
 from tests.stored.models import (
     CHECKPOINT_KINDS,
     PICKLE_KINDS,
@@ -31,6 +34,8 @@ from tests.stored.models import (
     Run,
     WithHyperparameters,
     WithSampler,
+    make_encoder,
+    make_replica,
 )
 
 
@@ -54,6 +59,25 @@ def write_sampler(directory: Path) -> None:
     trainer.save_checkpoint(directory / "sampler.ckpt")
 
 
+def write_encoder(directory: Path) -> None:
+    exchange = Exchange(Ring, RawDDPAdapter(device="cpu"))
+    exchange.check_samples = False
+    encoder = domain_parallel(make_encoder(), exchange, dims={1: "ring"})
+    torch.save((encoder, exchange), directory / "encoder.pt")
+
+
+def write_mixed_steps(rank: int, directory: Path) -> None:
+    """Save while handling an exception, after rank 0 took one step and rank 1 took two."""
+    state = make_replica()
+    for _ in range(1 + rank):
+        state["model"]["weight"].grad = torch.ones(())
+        state["optimizer"].step()
+    try:
+        int("a bad batch")
+    except ValueError:
+        state["model"].rank_local_parameters.save(directory / "mixed_steps.ckpt", state)
+
+
 def write_on_rank(rank: int, directory: Path, store: str) -> None:
     dist.init_process_group("gloo", init_method=f"file://{store}", rank=rank, world_size=2)
     for runtime in RUNTIMES:
@@ -72,6 +96,8 @@ def write_on_rank(rank: int, directory: Path, store: str) -> None:
             if is_saved:
                 torch.save(run.model, directory / f"{runtime}_{kind}_after_{rank}.pt")
 
+    write_mixed_steps(rank, directory)
+
     # A pickle can't contain a process group, so it has a placeholder instead.
     groups = {"default": dist.group.WORLD, "other": dist.new_group([0, 1])}
     exchanges = {name: Exchange(Ring, RawDDPAdapter(group)) for name, group in groups.items()}
@@ -87,6 +113,7 @@ def write(directory: Path) -> None:
     directory.mkdir(exist_ok=True)
     write_before_launch(directory)
     write_sampler(directory)
+    write_encoder(directory)
     with tempfile.TemporaryDirectory() as temporary:
         start_processes(write_on_rank, (directory, f"{temporary}/store"), nprocs=2)
 
