@@ -95,11 +95,12 @@ class Copies:
             return
         Copies._checked_pass = backward_pass_id()
         outputs, inputs = running_grad_call(self._thread)
-        # Other libraries take the gradients of parameters and then average them. The gradient of
-        # the collective's own argument is just its adjoint, as in a unit test.
-        inputs = [
-            x for x in inputs if not isinstance(x, nn.Parameter) and id(x) not in argument_ids
-        ]
+        # The gradient of the results themselves with respect to the arguments is just the adjoint.
+        nodes: list[Any] = [y.grad_fn for y in outputs]
+        if all(node and node.metadata.get(_COPIES) is self for node in nodes):
+            inputs = [x for x in inputs if id(x) not in argument_ids]
+        # Other libraries take the gradients of parameters and then average them.
+        inputs = [x for x in inputs if not isinstance(x, nn.Parameter)]
         count = max(filter(None, _count_holders(outputs, inputs)), default=0)
         if count > 1:
             reasons = _reasons_not_to_divide(create_graph=torch.is_grad_enabled())

@@ -133,6 +133,32 @@ def test_total_raises_and_the_hint_counts_it_once(library, name):
     assert_close(torch.cat(simulate(3, program, once)), library(reference, SAMPLES))
 
 
+@libraries
+def test_input_that_goes_straight_into_the_collective(library):
+    def energy(rows):
+        return (rows @ rows.T).logsumexp(1).mean()
+
+    def program(adapter, follows_hint):
+        ring = Exchange(Ring, adapter)
+        if follows_hint:
+            return library(once(lambda x: energy(functional.all_gather(x))), own_samples(ring))
+        return library(lambda x: energy(ring.all_gather(x)), own_samples(ring))
+
+    with pytest.raises(ArgumentError, match="3 ranks share"):
+        simulate(3, program, False)
+    assert_close(torch.cat(simulate(3, program, True)), library(energy, SAMPLES))
+
+
+def test_adjoint_of_a_collective_needs_no_option():
+    def program(adapter):
+        ring = Exchange(Ring, adapter)
+        x = torch.ones(1, requires_grad=True)
+        gradient = torch.tensor([1.0, 2.0, 3.0]) * ring.rank
+        return torch.autograd.grad(ring.all_gather(x), x, gradient)[0].item()
+
+    assert simulate(3, program) == [3, 6, 9]
+
+
 @accelerator.ranks(3)
 def test_on_an_accelerator():
     ring = Exchange(Ring, RawDDPAdapter())
