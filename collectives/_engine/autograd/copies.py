@@ -105,10 +105,11 @@ class Copies:
         if count > 1:
             reasons = _reasons_not_to_divide(create_graph=torch.is_grad_enabled())
             hint = (
-                "Use exchange.grad or, if a library makes this call, give it"
-                " functional.all_reduce(output, 'mean', group=group, same_loss=True), unless the"
-                f" ranks share the input, {reasons}. In those cases, call the collectives without"
-                " an Exchange, and pass a shared input through functional.all_reduce(x, 'mean')."
+                "Use exchange.grad or, if a library makes this call, give it a separate function"
+                " (don't train on it) that uses functional's collectives with these ranks' group=:"
+                " if they share the input, start it with x = functional.all_reduce(x, 'mean');"
+                " if they don't, return functional.all_reduce(output, 'mean', same_loss=True),"
+                f" or just the output if {reasons}."
             )
             raise _ambiguity_error(self._communicator, "torch.autograd.grad", count, hint)
 
@@ -151,8 +152,8 @@ def count_copies(
         )
     if same_loss is None and count > 1:
         hint = (
-            f"Pass same_loss=False if {reasons}; otherwise, pass same_loss=True and all_reduce the"
-            " gradient of any input they share, such as a strain."
+            f"Pass same_loss=False if {reasons}, and True otherwise; either way, all_reduce the"
+            " gradient of any input they share, such as a strain, unless you already do."
         )
         raise _ambiguity_error(communicators[0], "grad", count, hint)
     return max(count, 1)

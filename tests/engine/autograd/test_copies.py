@@ -70,7 +70,7 @@ def check_derivatives(results: list[tuple[Tensor, Tensor]]) -> None:
 
 @pytest.mark.parametrize("name", TOTALS)
 def test_gradient_of_a_total_asks(name: str) -> None:
-    with pytest.raises(ArgumentError, match=r"3 ranks share.*same_loss=True"):
+    with pytest.raises(ArgumentError, match=r"3 ranks share.*True otherwise"):
         simulate(3, lambda adapter: derivatives(Exchange(Ring, adapter), TOTALS[name]))
 
 
@@ -191,7 +191,7 @@ def test_positions_that_are_a_parameter_ask() -> None:
         positions = nn.Parameter(own_positions(ring))
         return ring.grad(ring.all_reduce(positions.pow(3).sum()), positions, **options)[0]
 
-    with pytest.raises(ArgumentError, match=r"3 ranks share.*same_loss=True"):
+    with pytest.raises(ArgumentError, match=r"3 ranks share.*True otherwise"):
         simulate(3, program)
     assert_close(torch.cat(simulate(3, partial(program, same_loss=True))), 3 * POSITIONS**2)
 

@@ -37,9 +37,9 @@ def hurried_grad(ring, habit, *arguments, **options):
     """Call ``grad``, and pass ``False`` only if the hint lists this program's habit for it."""
     with pytest.raises(ArgumentError, match="3 ranks share") as caught:
         ring.grad(*arguments, **options)
-    for_false, for_true = first_sentence(caught.value).split("; otherwise, ")
+    for_false, for_both = first_sentence(caught.value).split(", and True otherwise; ")
     assert for_false.startswith("Pass same_loss=False if")
-    assert for_true.startswith("pass same_loss=True and all_reduce the gradient of any input they")
+    assert for_both.startswith("either way, all_reduce the gradient of any input they share")
     return ring.grad(*arguments, same_loss=habit is None or habit not in for_false, **options)
 
 
@@ -127,3 +127,14 @@ def test_training_on_forces_is_not_mistaken_for_gradient_caching():
     (gradient,) = torch.autograd.grad(reference(x).sin().sum(), x, create_graph=True)
     gradient.square().sum(1).mean().backward()
     assert_close(model.module.weight.grad, reference.weight.grad)
+
+
+def test_shared_input_with_outputs_that_differ():
+    def program(adapter):
+        ring = Exchange(Ring, adapter)
+        strain = torch.tensor(2.0, requires_grad=True)
+        total = ring.all_reduce(strain * (ring.rank + 1))  # 6 * strain
+        (share,) = hurried_grad(ring, "their outputs differ", total * ring.rank, strain)
+        return ring.all_reduce(share).item()
+
+    assert simulate(3, program) == [6 * (0 + 1 + 2)] * 3
