@@ -43,7 +43,7 @@ def check_same_samples(handle: str, operation: str, *axes: Axis) -> None:
             continue
         for axis in axes:
             group = find_group(endpoint.topology, communicator.rank, axis, operation)
-            if _count_among(endpoint, group, shared_by) < len(group.ranks):
+            if len(group.ranks) > 1 and _count_among(endpoint, group, shared_by) < len(group.ranks):
                 raise rank_error(
                     communicator,
                     operation,
@@ -51,7 +51,7 @@ def check_same_samples(handle: str, operation: str, *axes: Axis) -> None:
                     f" {group.axis_name!r}",
                     "If the dataset's items are entire samples that you split, pass"
                     " sampler=distributed_sampler(dataset, exchange, replicate=...) to every"
-                    " DataLoader, listing each axis that splits them. If they're already one"
+                    " DataLoader, listing each axis that splits them; if they're already one"
                     " rank's pieces, or this call doesn't use them, set"
                     f" exchange.check_samples = False. {see_docs('errors.md#different-samples')}",
                     kind=ExchangeMismatch,
@@ -61,8 +61,8 @@ def check_same_samples(handle: str, operation: str, *axes: Axis) -> None:
 def repeats_batch(endpoint: Endpoint, group: Group, batch_size: int) -> bool:
     """Return whether ``batch_size`` samples are a full batch that others in ``group`` also load.
 
-    With fewer samples than the loader's batch, the ranks must have each taken a slice of it. If we
-    can only see the sampler, we don't know that batch's size, so any number of samples counts.
+    We assume that fewer samples are a slice of the batch, so a short last batch isn't checked. If
+    we can only see the sampler, we don't know the batch's size, so any number of samples counts.
     """
     loaders = _find_loaders(endpoint)
     for loader in loaders:
@@ -72,7 +72,7 @@ def repeats_batch(endpoint: Endpoint, group: Group, batch_size: int) -> bool:
         loaded = getattr(sampler, "local_batch_size", None)
         if loaded is None:
             loaded = min(getattr(loader, "batch_size", None) or 1, len(sampler))
-        if batch_size < max(loaded, 1):
+        if batch_size < loaded:
             return False
     return bool(loaders)
 

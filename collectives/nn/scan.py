@@ -47,6 +47,8 @@ def scan_states(decay: Tensor, state: Tensor, exchange: Exchange, *, axis: Axis 
 
     Raises:
         TopologyError: If the axis does not exist.
+        ExchangeMismatch: If a sampler may give the ranks different samples (see
+            :attr:`Exchange.check_samples <collectives.Exchange.check_samples>`).
         ExchangeError: If communication fails or the calls don't match across ranks.
 
     Example:

@@ -162,6 +162,18 @@ def test_way_out(items):
     assert fit(module) == 8
 
 
+@pytest.mark.ranks(2)
+def test_exchange_that_runs_alone():
+    class WithLoader(RawDDPAdapter):
+        def loaders(self):
+            return [loader]
+
+    loader = DataLoader(SAMPLES, shuffle=True)
+    line = Exchange(LINE, WithLoader(alone=True))
+    for batch in loader:
+        check_layer("halo_exchange", batch, line)
+
+
 def test_way_out_is_copied_with_the_exchange():
     line = Exchange(LINE, RawDDPAdapter())
     line.check_samples = False
@@ -281,6 +293,17 @@ def test_loss_along_a_replicated_axis(kind, is_global):
         check_loss(loss, batch.tensor_split(3)[grid.rank % 3], grid)
 
     simulate(6, program)
+
+
+def test_every_rank_raises_if_the_replicas_have_uneven_batches():
+    def program(adapter):
+        grid = Exchange(Mesh((2, 2), axes=("data", "x")), adapter)
+        sampler = global_batch_sampler(SAMPLES[:3], grid, batch_size=3, replicate="x")
+        (batch,) = DataLoader(SAMPLES, batch_sampler=sampler)
+        with pytest.raises(ArgumentError, match=REPEATED):
+            ClipLoss()(*features(batch), 10.0)
+
+    simulate(4, program)
 
 
 @pytest.mark.slow
