@@ -41,8 +41,8 @@ _HINTS = {
     ),
 }
 _EARLY_HOOK_HINT = (
-    "Remove your early call to {}(): leave it to the Trainer, or make it once the group exists,"
-    " e.g. after fabric.launch(). Then create the model and the Exchange again."
+    "Only run that line once the group exists: after init_process_group() or fabric.launch(), or"
+    " when the Trainer itself calls {}(). Then create the model and the Exchange again."
 )
 
 

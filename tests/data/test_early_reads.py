@@ -29,7 +29,7 @@ from tests.support.lightning_runners import make_runtime
 pytestmark = pytest.mark.filterwarnings("ignore:::lightning")
 TOO_EARLY = r"test_early_reads.py:\d+ used an Exchange's rank.*from setup\(\) or train_"
 BUILT_EARLY = r"test_early_reads.py:\d+ used .*Construct a new model.*load_from_checkpoint"
-CALLED_EARLY = r"test_early_reads.py:\d+ used .*Remove your early call to train_dataloader\(\)"
+CALLED_EARLY = r"test_early_reads.py:\d+ used .*the Trainer itself calls train_dataloader\(\)"
 QUIET: dict[str, Any] = {
     "accelerator": "cpu",
     "max_epochs": 1,
