@@ -4,24 +4,20 @@ from __future__ import annotations
 
 import math
 from types import ModuleType
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
 
 from ..errors import ContextError
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
+    from numpy.typing import NDArray
 
 _DARK = "#22384f"
 _GRAY = "#5c6b7a"
 _MARGIN = 0.8  # Padding around the ranks in a panel, in units of the spacing between ranks.
 _POINTS_PER_INCH = 72
-
-
-class Point(NamedTuple):
-    """A position in a plot."""
-
-    x: float
-    y: float
 
 
 def import_pyplot() -> ModuleType:
@@ -46,11 +42,8 @@ def plot_edges(
     """Draw each set of edges in its own panel, as a grid if ``columns`` is set or else a circle."""
     pyplot = import_pyplot()
     positions = _place_ranks(size, columns)
-    xs, ys = zip(*positions, strict=True)
-    left = min(xs) - _MARGIN
-    right = max(xs) + _MARGIN
-    bottom = min(ys) - _MARGIN
-    top = max(ys) + _MARGIN
+    left, bottom = positions.min(axis=0) - _MARGIN
+    right, top = positions.max(axis=0) + _MARGIN
     panel_width = right - left
     height = top - bottom
     width = panel_width * len(panels)
@@ -61,7 +54,7 @@ def plot_edges(
 
     for step, edges in enumerate(panels):
         offset = step * panel_width
-        shifted = [Point(x + offset, y) for x, y in positions]
+        shifted = np.add(positions, (offset, 0))
         _draw_edges(ax, edges, shifted, diameter, on_grid=columns is not None)
         _draw_ranks(ax, shifted, diameter)
         if len(panels) > 1:
@@ -74,23 +67,17 @@ def plot_edges(
     return ax
 
 
-def _place_ranks(size: int, columns: int | None) -> list[Point]:
-    """Return each rank's position: on a grid if ``columns`` is set, and otherwise on a circle."""
-    positions = []
+def _place_ranks(size: int, columns: int | None) -> NDArray[Any]:
+    """Return each rank's (x, y): on a grid if ``columns`` is set, and otherwise on a circle."""
+    ranks = np.arange(size)
     if columns is not None:
-        for rank in range(size):
-            row, column = divmod(rank, columns)
-            positions.append(Point(column, -row))
-        return positions
+        row, column = divmod(ranks, columns)
+        return np.column_stack([column, -row])
     if size == 1:
-        return [Point(0.0, 0.0)]
+        return np.zeros((1, 2))
     radius = 0.5 / math.sin(math.pi / size)  # This puts adjacent ranks one unit apart.
-    for rank in range(size):
-        angle = 2 * math.pi * rank / size
-        x = radius * math.sin(angle)
-        y = radius * math.cos(angle)
-        positions.append(Point(x, y))
-    return positions
+    angles = 2 * math.pi * ranks / size
+    return radius * np.column_stack([np.sin(angles), np.cos(angles)])
 
 
 def _figure_size(width: float, height: float) -> tuple[float, float]:
@@ -110,7 +97,7 @@ def _rank_diameter(ax: Axes, width: float, height: float) -> float:
     return min(22.0, 0.6 * points_per_unit)
 
 
-def _draw_ranks(ax: Axes, positions: list[Point], diameter: float) -> None:
+def _draw_ranks(ax: Axes, positions: NDArray[Any], diameter: float) -> None:
     font_size = 0.4 * diameter
     for rank, (x, y) in enumerate(positions):
         ax.scatter(x, y, s=diameter**2, color=_DARK, zorder=2)
@@ -120,7 +107,7 @@ def _draw_ranks(ax: Axes, positions: list[Point], diameter: float) -> None:
 def _draw_edges(
     ax: Axes,
     edges: set[tuple[int, int]],
-    positions: list[Point],
+    positions: NDArray[Any],
     diameter: float,
     *,
     on_grid: bool,
@@ -140,19 +127,12 @@ def _draw_edges(
             loop = ax.annotate("↻", start, (0, radius), textcoords="offset points")
             loop.set(color=_GRAY, ha="center", size=diameter)
         elif wraps_around:  # Draw a short arrow pointing off the grid, labeled with the peer.
-            outside = _step_away(start, end)
-            ax.annotate("", outside, start, arrowprops=wraparound)
-            label = ax.text(outside.x, outside.y, str(destination))
+            direction = (start - end) / math.dist(start, end)
+            x, y = start + 0.6 * direction
+            ax.annotate("", (x, y), start, arrowprops=wraparound)
+            label = ax.text(x, y, str(destination))
             label.set(color=_GRAY, size=0.4 * diameter, ha="center", va="center")
         elif not has_reverse:
             ax.annotate("", end, start, arrowprops=one_way)
         elif source < destination:
             ax.annotate("", end, start, arrowprops=both_ways)
-
-
-def _step_away(start: Point, other: Point) -> Point:
-    """Return the point 0.6 units from ``start``, in the direction away from ``other``."""
-    distance = math.dist(start, other)
-    x = start.x - 0.6 * (other.x - start.x) / distance
-    y = start.y - 0.6 * (other.y - start.y) / distance
-    return Point(x, y)
