@@ -167,8 +167,5 @@ def _exists(path: str) -> bool:
 
 def _checksum_file(path: str) -> bytes:
     filesystem, plain_path = url_to_fs(path)
-    digest = hashlib.sha256()
     with filesystem.open(plain_path) as file:
-        while block := file.read(2**20):
-            digest.update(block)
-    return digest.digest()
+        return hashlib.file_digest(file, "sha256").digest()

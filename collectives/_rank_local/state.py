@@ -304,15 +304,6 @@ def _missing_shards_error(operation: str, alternative: str = "") -> CollectivesE
 # ---- checks that run before operations -----------------------------------------------------------
 
 
-def _list_states() -> list[RankLocalState]:
-    """Return every module's rank-local state. Safe even if another thread is adding one."""
-    return [
-        local_state
-        for reference in _states_by_key.valuerefs()
-        if (local_state := reference()) is not None
-    ]
-
-
 @pickled_class("exchange_history")
 @dataclass
 class _ExchangeHistory:
@@ -321,14 +312,14 @@ class _ExchangeHistory:
     was_used_by_shard: bool = False
 
     def __reduce__(self) -> tuple[object, ...]:
-        users = [x for x in _list_states() if getattr(x.exchange, _HISTORY, None) is self]
+        users = [x for x in _states_by_key.values() if getattr(x.exchange, _HISTORY, None) is self]
         return _ExchangeHistory, (self.was_used_by_shard or any(x.weights.is_shard for x in users),)
 
 
 def _check_full_models(exchange: object, operation: str) -> None:
     """Raise an error if a model that's missing shards calls a single-rank Exchange."""
     has_local_state = False
-    for local_state in _list_states():
+    for local_state in _states_by_key.values():
         is_own_exchange = local_state.exchange is exchange
         has_local_state |= is_own_exchange
         local_state.check_is_full_model(operation, is_own_exchange=is_own_exchange)
@@ -349,7 +340,7 @@ def check_same_loss(x: torch.Tensor) -> None:
 
 @assume_constant_result
 def _reject_same_loss() -> None:
-    for local_state in _list_states():
+    for local_state in _states_by_key.values():
         local_state.reject_same_loss()
 
 
