@@ -15,6 +15,8 @@ import threading
 from collections import deque
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
+from itertools import chain
 from queue import Empty, SimpleQueue
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -22,6 +24,7 @@ import torch
 
 from .._protocol.description import Label
 from .._protocol.diagnosis import Diagnosis, RankCall, diagnose, hint_for_missing_rank
+from .._protocol.plan import spec_of
 from .._protocol.transport import memory_of
 from .._utils.reporting import RankAndSize, rank_error
 from .._utils.torch_internals import dispatch_mode_flags, set_dispatch_mode_flags
@@ -77,8 +80,7 @@ class _PostedMessage:
     def _action(self) -> str:
         if self.tensor is None:
             return "is waiting for" if self.receive else "is sending to"
-        dtype = str(self.tensor.dtype).removeprefix("torch.")
-        what = f"{dtype}{list(self.tensor.shape)}"
+        what = spec_of(self.tensor)
         if self.receive:
             return f"receives {what} from"
         return f"sends {what} to"
@@ -90,13 +92,6 @@ class _RankProgress:
 
     count: int = 0
     latest: object = "none"
-
-
-class _SharedError(NamedTuple):
-    """An error that every rank raises."""
-
-    kind: type[Exception]
-    text: str
 
 
 class World:
@@ -128,7 +123,7 @@ class World:
         self._running = 0  # The rank whose turn it is.
         self._initial_mode_flags = dispatch_mode_flags()
 
-        self._error: _SharedError | None = None
+        self._error: Callable[[], Exception] | None = None  # Creates the error every rank raises.
         self._failure: BaseException | None = None  # The first uncaught exception on any rank.
 
     def run[T](self, program: Callable[[SimulatedTransport], T]) -> list[T]:
@@ -159,9 +154,7 @@ class World:
         self._run_threads(main)
         if self._failure is not None:
             raise self._failure
-        unmatched: list[_PostedMessage] = []
-        for queue in self._posted.values():
-            unmatched += queue
+        unmatched = list(chain.from_iterable(self._posted.values()))
         if unmatched and self._error is None:
             raise ExchangeMismatch(_report("unmatched messages", unmatched, _HINT))
         return [results[rank] for rank in range(self.size)]
@@ -205,7 +198,7 @@ class World:
     def fail_everywhere(self, kind: type[Exception], text: str) -> None:
         """Raise an error on every rank, in its current wait or at its next exchange."""
         if self._error is None:
-            self._error = _SharedError(kind, text)
+            self._error = partial(kind, text)
         self._ready.extend(sorted(self._waiting))
         self._waiting.clear()
 
@@ -308,8 +301,7 @@ class World:
         finally:
             self.stopping = True
             # Stop the running rank first, so that two ranks never run at the same time.
-            ranks = list(range(len(threads)))
-            ranks.sort(key=lambda rank: rank != self._running)
+            ranks = sorted(range(len(threads)), key=lambda rank: rank != self._running)
             for rank in ranks:
                 self._turns[rank].put(None)
                 threads[rank].join()
@@ -370,7 +362,7 @@ class World:
         if self.stopping:
             raise RankExit
         if self._error is not None:
-            raise self._error.kind(self._error.text)
+            raise self._error()
 
 
 class SimulatedTransport:
