@@ -69,10 +69,7 @@ def write_checkpoint(
         is_interrupted: Whether an exception ended training, even if it's no longer being handled.
     """
     world = local_state.control_exchange
-    sync_despite_failure(world, "save_checkpoint")
-    run_on_all_ranks(
-        world, "save_checkpoint", partial(check_keys, checkpoint, path), CheckpointError
-    )
+    _start_saving(world, path, checkpoint)
     resharder = Resharder(local_state.selection, world)
     local_state.weights.check_shard_id(local_state.weights.shard_id, resharder.placement)
     named = _name_parameters(local_state, resharder, checkpoint, state)
@@ -91,8 +88,23 @@ def write_checkpoint(
             state_dict_metadata(full)[""][_MIXED_STEPS] = True
             warnings.warn(str(error), stacklevel=1)
     finally:  # An error in these checks must not cost the user the checkpoint.
-        finish: Callable[[], object] = partial(write, full, path) if world.rank == 0 else dict
-        run_on_all_ranks(world, "save_checkpoint", finish, CheckpointError)
+        _write_on_rank_0(world, path, full, write)
+
+
+def _start_saving(world: Exchange, path: Path, checkpoint: Checkpoint) -> None:
+    """Wait for all ranks, and check that their checkpoints can be saved."""
+    sync_despite_failure(world, "save_checkpoint")
+    run_on_all_ranks(
+        world, "save_checkpoint", partial(check_keys, checkpoint, path), CheckpointError
+    )
+
+
+def _write_on_rank_0(
+    world: Exchange, path: Path, full: Checkpoint, write: Callable[[Checkpoint, Path], object]
+) -> None:
+    """Write the file. If that fails, all ranks raise an error."""
+    finish: Callable[[], object] = partial(write, full, path) if world.rank == 0 else dict
+    run_on_all_ranks(world, "save_checkpoint", finish, CheckpointError)
 
 
 def _count_steps(state: Mapping[str, Any]) -> int | None:
@@ -179,16 +191,14 @@ def write_replicated_checkpoint(
 
     The keys in ``shared`` are saved from rank 0 without being compared, just as under DDP.
     """
-    if world.rank == 0 and sys.exc_info()[0] is not None:
+    if world.rank == 0 and sys.exception() is not None:
         write(checkpoint, path)  # After an exception, the other ranks may never get here.
-    together = partial(run_on_all_ranks, world, "save_checkpoint", kind=CheckpointError)
-    sync_despite_failure(world, "save_checkpoint")
-    together(partial(check_keys, checkpoint, path))
+    _start_saving(world, path, checkpoint)
     nothing_local = Resharder(Selection(nn.Module(), (), None, independent=False), world)
     others = {key: x for key, x in checkpoint.items() if key not in shared}
     gathered = gather_full_checkpoint(world, nothing_local, others, {key: {} for key in others})
     full = with_metadata(checkpoint | gathered, state_dict_metadata(gathered))
-    together(partial(write, full, path) if world.rank == 0 else dict)
+    _write_on_rank_0(world, path, full, write)
 
 
 def read_replicated_checkpoint(
