@@ -268,8 +268,7 @@ class _Contribution:
         The file leaves these entries out, but code that pairs such a dict with the model's state
         dict needs them back. Each location ends with the prefix of the entry's key.
         """
-        placement = self._resharder.placement
-        own_key = shard_key((placement.shard, placement.num_shards))
+        own_key = shard_key(self._resharder.placement.shard_id)
         unknown = {key: x for key, x in self._checkpoint.items() if key not in self._scopes}
         found = []
         for at in _find_dicts(unknown, ()):
@@ -359,7 +358,7 @@ def select_local_checkpoint(
         if at[0] in rest and value is not MISSING:
             with suppress(LookupError):  # Rank 0 may have an optimizer that this rank doesn't.
                 _container(local, at).setdefault(at[-1], value)
-    own_key = shard_key((resharder.placement.shard, resharder.placement.num_shards))
+    own_key = shard_key(resharder.placement.shard_id)
     for at in state_dict_metadata(full).get("", {}).get(_SHARD_ENTRIES, []):
         with suppress(LookupError):  # This rank may not have saved that dict.
             _container(local, at)[at[-1] + own_key] = new_shard_entry("cpu")

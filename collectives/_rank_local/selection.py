@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 
     from ..exchange import Exchange
     from ..topology._group import Group
+    from .provenance import ShardId
 
 
 class ShardPlacement(NamedTuple):
@@ -44,6 +45,11 @@ class ShardPlacement(NamedTuple):
     shard: int
     num_shards: int
     replicas: Group
+
+    @property
+    def shard_id(self) -> ShardId:
+        """The shard's index and the number of shards, as a state dict records them."""
+        return self.shard, self.num_shards
 
 
 @pickled_class("selection")
@@ -141,14 +147,12 @@ class Selection:
 
     def hide_from_ddp(self) -> None:
         """Stop any future DDP wrapper from broadcasting or averaging the rank-local tensors."""
-        names = list(self.tensors())
-        _ignore_in_ddp(self.module, names)
-        inner_names = defaultdict(list)
-        for name in names:
+        inner_names = defaultdict(list)  # For each module, its tensors' names relative to it.
+        for name in self.tensors():
             parts = name.split(".")
-            for depth in range(1, len(parts)):
+            for depth in range(len(parts)):
                 inner_names[".".join(parts[:depth])].append(".".join(parts[depth:]))
-        # DDP might wrap a submodule instead, such as a GAN's generator.
+        # DDP might wrap the full model or just a submodule, such as a GAN's generator.
         for key, inner in self.module.named_modules():
             if key in inner_names:
                 _ignore_in_ddp(inner, inner_names[key])

@@ -191,9 +191,7 @@ class RankLocalState:
             check_new_model(selection, world)
             if self.independent:
                 init_independent_replicas(selection, world, init_sync=self._init_sync)
-        self.weights.set_shard_id(
-            (placement.shard, placement.num_shards) if placement.num_shards > 1 else None
-        )
+        self.weights.set_shard_id(placement.shard_id if placement.num_shards > 1 else None)
         self._grad_hooks = GradHooks(selection, placement, self.exchange, world)
         if is_final:
             self.weights.is_new = False

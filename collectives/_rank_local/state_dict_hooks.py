@@ -107,11 +107,7 @@ class WeightsState:
     def check_shard_id(self, shard_id: ShardId | None, placement: ShardPlacement) -> None:
         """Raise if the weights of shard ``shard_id`` don't belong on this rank."""
         # An independent replica is a full model, so it can go on any rank.
-        if (
-            shard_id is None
-            or shard_id == (placement.shard, placement.num_shards)
-            or self.selection.independent
-        ):
+        if shard_id is None or shard_id == placement.shard_id or self.selection.independent:
             return
         raise rank_error(
             self.exchange,
