@@ -348,9 +348,8 @@ def _read_with_loader(
 
 def _encode_manifest(manifest: _SampleManifest) -> bytes:
     """Encode a manifest as plain lists and tuples, since we can't send custom classes."""
-    fields = manifest._asdict()
-    fields["specs"] = {path: tuple(spec) for path, spec in manifest.specs.items()}
-    return encode_values([list(fields.values())])
+    specs = {path: tuple(spec) for path, spec in manifest.specs.items()}
+    return encode_values([list(manifest._replace(specs=specs))])  # type: ignore[arg-type]
 
 
 def _decode_manifest(message: bytes, exchange: Exchange) -> _SampleManifest:
@@ -426,9 +425,7 @@ def _gather_ids(local_ids: Vector, manifests: list[_SampleManifest], exchange: E
     """Concatenate the ids from all ranks."""
     if all(manifest.has_int64_ids for manifest in manifests):
         return _gather_tensor(torch.from_numpy(local_ids), exchange, dst=None).numpy()
-    ids: list[Any] = []
-    for message in _gather_messages(encode_values([local_ids.tolist()]), exchange, dst=None):
-        ids += cast("list[Any]", decode_values(exchange, NAME, message, count=1)[0])
+    ids = _gather_list(local_ids.tolist(), exchange, dst=None)
     examples = dict(zip(map(type, ids), ids, strict=True))
     if len(examples) > 1:
         problem = f"the ids mix integers and strings, such as {examples[int]} and {examples[str]!r}"
