@@ -19,6 +19,7 @@ from torch.utils.data import (
 
 from collectives import Context, Exchange
 from collectives._data.batch_sampler import GlobalBatchSampler
+from collectives._data.loader_indices import iterates_like
 from collectives._runtime.process_group import GroupChoice, complete_context, find_context
 from collectives._training.coordination import world_exchange
 from collectives._utils.duck_typing import is_instance
@@ -122,7 +123,7 @@ def is_plain_loader(loader: Any) -> bool:
 
     A custom sampler's length might only be an estimate.
     """
-    if getattr(type(loader), "__iter__", None) is not DataLoader.__iter__:
+    if not iterates_like(loader, DataLoader):
         return False
     sampler = loader.sampler if loader.batch_sampler is None else loader.batch_sampler
     if isinstance(sampler, GlobalBatchSampler):
@@ -133,34 +134,32 @@ def is_plain_loader(loader: Any) -> bool:
     return type(sampler) in _EXACT_SAMPLERS or type(sampler).__name__ == "DistributedSamplerWrapper"
 
 
+def evaluation_loop(trainer: Any) -> Any:
+    """Return the validation, test or prediction loop for the Trainer's current or latest run."""
+    if trainer.state.fn in ("fit", None):
+        return trainer.fit_loop.epoch_loop.val_loop
+    return getattr(trainer, f"{trainer.state.fn.value}_loop")
+
+
+def _evaluation_loaders(trainer: Trainer) -> Any:
+    """Return the data loaders for :func:`evaluation_loop`, in the container that the user chose."""
+    if trainer.state.fn == "predict":
+        return trainer.predict_dataloaders
+    if trainer.state.fn == "test":
+        return trainer.test_dataloaders
+    return trainer.val_dataloaders
+
+
 def running_loaders(trainer: Trainer) -> list[object]:
     """Return the data loaders for the loop that the Trainer is currently running."""
-    if trainer.training:
-        loaders = trainer.train_dataloader
-    elif trainer.testing:
-        loaders = trainer.test_dataloaders
-    elif trainer.predicting:
-        loaders = trainer.predict_dataloaders
-    else:
-        loaders = trainer.val_dataloaders
+    loaders = trainer.train_dataloader if trainer.training else _evaluation_loaders(trainer)
     return [loader for loader in flatten_loaders(loaders) if loader is not None]
 
 
 def count_evaluation_batches(trainer: Trainer, loader: object) -> int | None:
     """Return how many batches the Trainer will read from an evaluation loader, if known."""
-    if trainer.state.fn == "predict":
-        loaders = trainer.predict_dataloaders
-        counts = trainer.num_predict_batches
-    elif trainer.state.fn == "test":
-        loaders = trainer.test_dataloaders
-        counts = trainer.num_test_batches
-    elif trainer.sanity_checking:
-        loaders = trainer.val_dataloaders
-        counts = trainer.num_sanity_val_batches
-    else:
-        loaders = trainer.val_dataloaders
-        counts = trainer.num_val_batches
-
+    loaders = _evaluation_loaders(trainer)
+    counts = evaluation_loop(trainer).max_batches  # Includes the sanity check's limit.
     if isinstance(loaders, dict):
         loaders = list(loaders.values())
     elif not isinstance(loaders, (list, tuple)):

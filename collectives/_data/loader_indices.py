@@ -108,7 +108,7 @@ def _find_sampler(loader: Any) -> Any:
     loader = unwrap_lightning_data(loader)
     if hasattr(loader, "__wrapped__"):  # even_steps preserves the order.
         return _find_sampler(loader.__wrapped__)
-    if not _iterates_like(loader, DataLoader):
+    if not iterates_like(loader, DataLoader):
         raise SampleError(
             f"expected a single plain DataLoader, got {type(loader).__name__}",
             _UNKNOWN_ORDER_HINT,
@@ -130,13 +130,13 @@ def _check_sampler(sampler: Any) -> DistributedSampler[Any] | None:
     name = type(sampler).__name__
     if isinstance(sampler, GlobalBatchSampler):
         return _as_distributed_sampler(sampler)
-    if _iterates_like(sampler, BatchSampler):
+    if iterates_like(sampler, BatchSampler):
         return _check_sampler(sampler.sampler)
-    if _iterates_like(sampler, SequentialSampler, list, tuple, range):
+    if iterates_like(sampler, SequentialSampler, list, tuple, range):
         return None
     if name in _DISTRIBUTED_SAMPLER_WRAPPERS:
         _check_sampler(unwrap_lightning_data(sampler.dataset))
-    elif not _iterates_like(sampler, DistributedSampler):
+    elif not iterates_like(sampler, DistributedSampler):
         raise SampleError(
             f"cannot determine the order of the samples from {name}",
             _UNKNOWN_ORDER_HINT,
@@ -155,7 +155,8 @@ def _as_distributed_sampler(sampler: GlobalBatchSampler) -> DistributedSampler[A
     return options
 
 
-def _iterates_like(candidate: object, *classes: Any) -> bool:
+def iterates_like(candidate: object, *classes: Any) -> bool:
+    """Return whether an object uses the ``__iter__`` method of one of ``classes``."""
     method = getattr(type(candidate), "__iter__", None)
     return any(method is known.__iter__ for known in classes)
 
