@@ -20,7 +20,7 @@ from collectives._rank_local.save_load import (
 )
 from collectives._rank_local.state import find_rank_local_state
 from collectives._training.coordination import world_exchange
-from collectives._training.ddp import needs_ddp
+from collectives._training.ddp import needs_ddp, optimized_parameters
 from collectives._utils.overrides import override, restore
 from collectives._utils.reporting import RankAndSize
 from collectives._utils.torch_internals import ignored_by_ddp
@@ -107,7 +107,7 @@ class RankLocalMixin(RankLocalMixinBase):
     def setup_optimizer(self, optimizer: Optimizer) -> Any:
         """Reject optimizers that assume replicated parameters but are given rank-local ones."""
         latest = self._latest
-        parameters = _parameters_of(optimizer)
+        parameters = set(optimized_parameters(optimizer))
         if latest is not None and not parameters.isdisjoint(latest.module.parameters()):
             latest.check_optimizers([optimizer])
         return super().setup_optimizer(optimizer)
@@ -228,13 +228,9 @@ def _shared_keys(state: dict[str, Any]) -> list[str]:
     shared = {x for model in models.values() for x in model.parameters()}
     keys = list(models)
     for key, owner in state.items():
-        if isinstance(owner, Optimizer) and _parameters_of(owner) <= shared:
+        if isinstance(owner, Optimizer) and shared.issuperset(optimized_parameters(owner)):
             keys.append(key)
     return keys
-
-
-def _parameters_of(optimizer: Optimizer) -> set[nn.Parameter]:
-    return {x for group in optimizer.param_groups for x in group["params"]}
 
 
 def _is_all_local(module: nn.Module) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from itertools import chain
 from typing import TYPE_CHECKING, Any, TypeGuard
 
 from torch import distributed as dist
@@ -22,6 +23,7 @@ from collectives._data.batch_sampler import GlobalBatchSampler
 from collectives._data.loader_indices import iterates_like
 from collectives._runtime.process_group import GroupChoice, complete_context, find_context
 from collectives._training.coordination import world_exchange
+from collectives._training.ddp import optimized_parameters
 from collectives._utils.duck_typing import is_instance
 from collectives._utils.torch_internals import pytree
 from collectives.errors import ContextError
@@ -105,11 +107,8 @@ def is_overridden(owner: object, *hooks: str) -> bool:
 
 def optimizes_something(framework: Trainer | Strategy) -> bool:
     """Return whether any of this rank's optimizers has a non-empty parameter."""
-    for optimizer in framework.optimizers:
-        for group in optimizer.param_groups:
-            if any(x.numel() > 0 for x in group["params"]):
-                return True
-    return False
+    parameters = chain.from_iterable(map(optimized_parameters, framework.optimizers))
+    return any(x.numel() > 0 for x in parameters)
 
 
 def flatten_loaders(loaders: object) -> list[object]:

@@ -33,6 +33,7 @@ from torch import Tensor
 
 from .._operations.host_values import CallKey, gather_json
 from .._operations.pytrees.flatten import is_shard_key, without_shard_entries
+from .._training.ddp import optimized_parameters
 from .._utils.reporting import rank_error, see_docs
 from .._utils.torch_internals import state_dict_metadata, with_metadata
 from ..errors import CheckpointError
@@ -193,7 +194,7 @@ class Resharder:
         if not is_usual or len(saved["param_groups"]) != len(groups):
             return saved
         names = {id(x): name for name, x in reversed(self._entries.items())}
-        others = [x for group in groups for x in group["params"] if id(x) not in names]
+        others = [x for x in optimized_parameters(optimizer) if id(x) not in names]
         names.update({id(x): f"#{index}" for index, x in enumerate(others)})
         known = {*self._entries, *names.values()}
 

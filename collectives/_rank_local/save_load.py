@@ -17,6 +17,7 @@ from torch.optim import Optimizer
 from .._operations.host_values import CallKey, gather_integers, gather_json
 from .._protocol.records import PathText
 from .._training.coordination import run_on_all_ranks, sync_despite_failure
+from .._training.ddp import optimized_parameters
 from .._utils.reporting import rank_error
 from .._utils.torch_internals import pytree, state_dict_metadata, with_metadata
 from ..errors import CheckpointError, ExchangeMismatch
@@ -227,7 +228,7 @@ def match_optimizers(
         if saved != {}:  # Lightning saves an empty dict for a rank without an optimizer.
             return resharder.name_parameters(saved, optimizer)
         initial = optimizer.state_dict()
-        if initial and any(group["params"] for group in optimizer.param_groups):
+        if initial and optimized_parameters(optimizer):
             raise rank_error(
                 world,
                 "load_checkpoint",

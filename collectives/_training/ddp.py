@@ -14,12 +14,19 @@ from .coordination import find_mismatched_items
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from torch.optim import Optimizer
+
     from ..exchange import Exchange
 
 
 def named_tensors(module: nn.Module) -> list[tuple[str, Tensor]]:
     """Return a module's named parameters and buffers."""
     return [*module.named_parameters(), *module.named_buffers()]
+
+
+def optimized_parameters(optimizer: Optimizer) -> list[Tensor]:
+    """Return the parameters from all of an optimizer's groups, in order."""
+    return [x for group in optimizer.param_groups for x in group["params"]]
 
 
 def shared_tensors(module: nn.Module) -> dict[str, Tensor]:
