@@ -14,4 +14,6 @@ if TYPE_CHECKING:
         """A callback that works with both ``lightning`` and ``pytorch_lightning`` Trainers."""
 
 else:
-    Callback = type("Callback", tuple(package.Callback for package in PACKAGES), {})
+
+    class Callback(*[package.Callback for package in PACKAGES]):
+        """A callback that works with every installed package's Trainer."""

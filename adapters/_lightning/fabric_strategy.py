@@ -195,7 +195,8 @@ if TYPE_CHECKING:
     class _FabricBase(DDPStrategy, StandaloneDDPStrategy): ...  # type: ignore[misc]
 
 else:
-    _FabricBase = type("_FabricBase", (EitherPackage, RankLocalMixin, *_BASES), {})
+
+    class _FabricBase(EitherPackage, RankLocalMixin, *_BASES): ...
 
 
 class StandaloneFabricStrategy(RankLocalMixin, _BASES[-1]):  # type: ignore[misc,valid-type]
