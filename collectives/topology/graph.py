@@ -338,8 +338,8 @@ class Graph(Topology):
         """
         try:
             nodes = list(network.nodes)
-            is_directed = network.is_directed()
-            edges = list(network.edges(data=weight))  # (source, destination, weight or None)
+            directed = network.to_directed(as_view=True)
+            edges = list(directed.edges(data=weight))  # (source, destination, weight or None)
         except (AttributeError, TypeError) as error:
             raise TopologyError(
                 f"Graph.from_networkx: expected a networkx graph, got {network!r}. To build a"
@@ -359,10 +359,6 @@ class Graph(Topology):
                     f"Graph.from_networkx: every edge must have a {weight!r} attribute, but"
                     f" {source}->{destination} doesn't. Set it on that edge."
                 )
-        if not is_directed:
-            for source, destination, value in edges.copy():
-                if source != destination:
-                    edges.append((destination, source, value))
         edges.sort()
         pairs = [(source, destination) for source, destination, _ in edges]
         if weight is None:
