@@ -76,9 +76,8 @@ def is_running(framework: object) -> TypeGuard[Trainer]:
 
 def find_package(trainer: Trainer) -> Any:
     """Return the Trainer's package: ``lightning.pytorch`` or ``pytorch_lightning``."""
-    package = sys.modules.get("pytorch_lightning")
-    if package is not None and isinstance(trainer, package.Trainer):
-        return package
+    if "pytorch_lightning" in packages_of(trainer):
+        return sys.modules["pytorch_lightning"]
     return sys.modules["lightning.pytorch"]
 
 
