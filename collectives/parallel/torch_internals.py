@@ -8,7 +8,6 @@ from __future__ import annotations
 from contextlib import contextmanager
 from functools import lru_cache, wraps
 from operator import attrgetter
-from types import FunctionType
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -106,7 +105,6 @@ class PrivateAten:
     """Private ATen operators that a tensor subclass sees when the user calls a public function."""
 
     conj = torch.ops.aten._conj
-    conj_physical = torch.ops.aten._conj_physical
     fft_c2c = torch.ops.aten._fft_c2c
     fft_c2r = torch.ops.aten._fft_c2r
     fft_r2c = torch.ops.aten._fft_r2c
@@ -246,19 +244,6 @@ def written_arguments(
     """Return the arguments that a call modifies."""
     is_written = _arguments(operator)
     return [x for name, x in named_arguments(operator, args, kwargs).items() if is_written[name]]
-
-
-@lru_cache
-def without_torch_function_check(function: Any) -> Callable[..., Any]:
-    """Return a copy of one of PyTorch's Python functions that skips ``__torch_function__``.
-
-    Any functions that it calls still dispatch normally.
-    """
-    checks = [name for name in function.__globals__ if name.startswith("has_torch_function")]
-    namespace = function.__globals__ | dict.fromkeys(checks, lambda *_: False)
-    copy = FunctionType(function.__code__, namespace, argdefs=function.__defaults__)
-    copy.__kwdefaults__ = function.__kwdefaults__
-    return copy
 
 
 def pass_weight_of_l1_loss(cls: type[Tensor]) -> None:

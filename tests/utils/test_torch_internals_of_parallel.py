@@ -35,12 +35,6 @@ def test_written_arguments() -> None:
     assert internals.written_arguments(backward, arguments, {}) == []
 
 
-def test_without_torch_function_check() -> None:
-    relu = internals.without_torch_function_check(nn.functional.relu)
-    intercepted, _ = relu(Intercepted())
-    assert intercepted is torch.relu
-
-
 def test_pass_weight_of_l1_loss(monkeypatch: pytest.MonkeyPatch) -> None:
     # This undoes the change after the test.
     monkeypatch.setattr(

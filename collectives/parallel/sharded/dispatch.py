@@ -23,6 +23,7 @@ from typing import Any
 import torch
 import torch.nn.functional as F  # noqa: N812 - the conventional alias
 from torch import Tensor
+from torch.overrides import redispatch_function
 
 from .. import torch_internals as internals
 from ..torch_internals import Operator, OperatorPacket
@@ -126,7 +127,7 @@ def operator_rule[Rule: Function](
 def call_function(func: Function, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
     """Dispatch a call that ``__torch_function__`` intercepted."""
     if func in _CALLS_OTHER_FUNCTIONS:
-        return internals.without_torch_function_check(func)(*args, **kwargs)
+        return redispatch_function(func, (), args, kwargs)
     rule = _FUNCTION_RULES.get(func)
     pass_to_operators = _FUNCTION_RULES[OpCategory.ANY]
     with internals.disable_subclass_functions():

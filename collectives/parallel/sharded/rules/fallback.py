@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from itertools import repeat
-from typing import TYPE_CHECKING, Any, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -195,25 +195,21 @@ def _local_memory(func: Operator, x: Tensor, *args: object, **kwargs: object) ->
 
 # ---- methods that read memory without calling an operator ----------------------------------------
 
-_METHODS_THAT_EXPOSE_MEMORY: dict[Function, str] = {
-    Tensor.data_ptr: "data_ptr",
-    Tensor.untyped_storage: "untyped_storage",
-    Tensor.storage: "storage",
-    Tensor.share_memory_: "share_memory_",
-    Tensor.__dlpack__: "__dlpack__",
-}
-if hasattr(Tensor, "const_data_ptr"):  # Not available in older PyTorch versions.
-    _METHODS_THAT_EXPOSE_MEMORY[cast("Any", Tensor).const_data_ptr] = "const_data_ptr"
 
-
-@function_rule(*_METHODS_THAT_EXPOSE_MEMORY)
+@function_rule(
+    Tensor.data_ptr,
+    Tensor.const_data_ptr,
+    Tensor.untyped_storage,
+    Tensor.storage,
+    Tensor.share_memory_,
+    Tensor.__dlpack__,
+)
 def _reject_memory_access(func: Function, x: Tensor, /, *args: object, **kwargs: object) -> None:
-    name = _METHODS_THAT_EXPOSE_MEMORY[func]
     hint = (
         "If you only need to read it, call collectives.parallel.full_tensor to get a plain copy."
         f" A custom kernel needs other changes. {see_docs('errors.md#custom-kernels')}"
     )
-    raise unsupported(x, f"{name} needs a tensor with its own storage", hint)
+    raise unsupported(x, f"{func.__name__} needs a tensor with its own storage", hint)
 
 
 def _gathered_copy(x: Tensor) -> Tensor:
