@@ -134,19 +134,14 @@ def call_function(func: Function, args: Sequence[Any], kwargs: Mapping[str, Any]
         if rule is None:
             return pass_to_operators(func, *args, **kwargs)
 
-        operation_token = current_operation.set(func)
         try:
-            return _call_function_rule(rule, func, args, kwargs)
+            with current_operation.set(func):
+                return _call_function_rule(rule, func, args, kwargs)
         except NoRuleError as error:
             rejection = RuleRejection(func, need=str(error))
-        finally:
-            current_operation.reset(operation_token)
 
-        rejection_token = current_rejection.set(rejection)
-        try:
+        with current_rejection.set(rejection):
             return pass_to_operators(func, *args, **kwargs)
-        finally:
-            current_rejection.reset(rejection_token)
 
 
 def _call_function_rule(
@@ -177,11 +172,8 @@ def _accepts(rule: Function, args: Sequence[Any], kwargs: Mapping[str, Any]) -> 
 def call_operator(func: Operator, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
     """Dispatch a call that ``__torch_dispatch__`` intercepted."""
     try_rules = partial(_try_rules, func, args, kwargs, is_grad_enabled=torch.is_grad_enabled())
-    operation_token = current_operation.set(func)
-    try:
+    with current_operation.set(func):
         return internals.call_inside_torch_dispatch(try_rules)
-    finally:
-        current_operation.reset(operation_token)
 
 
 def _try_rules(
@@ -195,13 +187,9 @@ def _try_rules(
         except NoRuleError as error:
             rejection = RuleRejection(func, need=str(error))
 
-    rejection_token = current_rejection.set(rejection)
-    try:
-        # Some kernels, such as LSTM's, only save what backward needs if grad mode is on.
-        with torch.set_grad_enabled(is_grad_enabled):
-            return fallback(func, *args, **kwargs)
-    finally:
-        current_rejection.reset(rejection_token)
+    # Some kernels, such as LSTM's, only save what backward needs if grad mode is on.
+    with current_rejection.set(rejection), torch.set_grad_enabled(is_grad_enabled):
+        return fallback(func, *args, **kwargs)
 
 
 @lru_cache(maxsize=4096)

@@ -154,11 +154,8 @@ class _MappedFunction:
             return self.function(*full_args, **full_kwargs)
         if self.check:
             _compare_with_single_process(self, args, kwargs)
-        token = current_operation.set("local_map")
-        try:
+        with current_operation.set("local_map"):
             return self.run(*args, **kwargs)
-        finally:
-            current_operation.reset(token)
 
     def run(self, /, *args: Any, **kwargs: Any) -> Any:
         """Split the arguments across ranks, call the function, and combine the results."""
