@@ -13,6 +13,7 @@
 ``porting``          catches habits from ``torch.distributed`` that don't carry over
 ``precision``        accumulates fp16 and bf16 values in float32
 ``reporting``        formats error messages and tables
+``rng``              saves and restores the global random number generators
 ``torch_internals``  wraps the private PyTorch APIs that the core library uses
 ``torch_version``    explains that this version of PyTorch is missing one of those APIs
 ``tracebacks``       removes this library's frames from tracebacks

@@ -8,13 +8,11 @@ of this module handles the cases that checkpointing alone would get wrong.
 
 from __future__ import annotations
 
-import random
 from collections.abc import Mapping
 from contextlib import ExitStack, nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
-import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
@@ -22,6 +20,7 @@ from torch.utils.checkpoint import checkpoint
 
 from .._utils.capture import is_capturing
 from .._utils.compiler import disable_compile
+from .._utils.rng import RandomStates
 from .._utils.torch_internals import pytree
 from ._gradient_cache_checks import EncoderChecker, cache_error, hook_module_calls
 
@@ -341,7 +340,10 @@ def _checkpoint_contexts(
 
     ``checkpoint`` calls this function just before the forward pass.
     """
-    states = _RandomStates()
+    # A checkpoint only restores PyTorch's generators for the CPU and for its inputs' devices, but
+    # an encoder may move its inputs to another device. Some models also use NumPy's generator, e.g.
+    # wav2vec 2.0 for its masks.
+    states = RandomStates(_accelerators_in_use())
     # Restoring the current states isn't a no-op. cuDNN's RNNs have their own dropout state, which
     # PyTorch reseeds whenever the GPU's generator was restored. That will happen in the second
     # pass, so it has to happen in the first one too, or the two would use different masks.
@@ -352,7 +354,7 @@ def _checkpoint_contexts(
 class _SecondPass:
     """The context for rerunning a chunk. With ``retain_graph``, it may be entered repeatedly."""
 
-    def __init__(self, checker: EncoderChecker, first_pass_states: _RandomStates) -> None:
+    def __init__(self, checker: EncoderChecker, first_pass_states: RandomStates) -> None:
         self._checker = checker
         self._first_pass_states = first_pass_states
         self._cleanup = ExitStack()
@@ -361,34 +363,11 @@ class _SecondPass:
         # Install the same hook as in the first pass, or a compiled encoder would run a different
         # graph.
         self._cleanup.enter_context(hook_module_calls(self._checker))
-        self._cleanup.callback(_RandomStates().restore)
+        self._cleanup.callback(RandomStates(_accelerators_in_use()).restore)
         self._first_pass_states.restore()
 
     def __exit__(self, *_exception: object) -> None:
         self._cleanup.close()
-
-
-class _RandomStates:
-    """A snapshot of the global RNG states that activation checkpointing might not restore.
-
-    A checkpoint only restores PyTorch's generators for the CPU and for its inputs' devices, but an
-    encoder may move its inputs to another device. Some models also use NumPy's generator, e.g.
-    wav2vec 2.0 for its masks.
-    """
-
-    def __init__(self) -> None:
-        self._python = random.getstate()
-        self._numpy = np.random.get_state()
-        self._devices = {
-            device: torch.get_device_module(device).get_rng_state(device)
-            for device in _accelerators_in_use()
-        }
-
-    def restore(self) -> None:
-        random.setstate(self._python)
-        np.random.set_state(self._numpy)
-        for device, state in self._devices.items():
-            torch.get_device_module(device).set_rng_state(state, device)
 
 
 def _accelerators_in_use() -> list[torch.device]:

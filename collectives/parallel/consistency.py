@@ -24,12 +24,14 @@ from ._core import (
     disable_dispatch_modes,
     format_arguments,
     gather_integers,
+    get_rng_state,
     group_along,
     inside_backward,
     is_capturing,
     leaves,
     rank_error,
     see_docs,
+    set_rng_state,
 )
 from .capture import captured_generator
 
@@ -280,7 +282,7 @@ def share_random_state(exchange: Exchange, axes: Sequence[Axis], device: torch.d
     # storage offsets.
     torch.set_rng_state(states["torch"].clone())
     if device.type != "cpu":
-        torch.get_device_module(device).set_rng_state(states["device"].clone(), device)
+        set_rng_state(states["device"].clone(), device)
     _set_python_state(states["random"])
     _set_numpy_state(states["numpy"])
 
@@ -347,7 +349,7 @@ def _get_states(device: torch.device) -> dict[str, Tensor]:
         "numpy": _get_numpy_state(),
     }
     if device.type != "cpu":
-        states["device"] = torch.get_device_module(device).get_rng_state(device)
+        states["device"] = get_rng_state(device)
     return states
 
 

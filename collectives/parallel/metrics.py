@@ -13,11 +13,9 @@ from __future__ import annotations
 
 import copy
 import math
-import random
 import sys
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import wraps
 from typing import TYPE_CHECKING, Any, Protocol
@@ -27,7 +25,15 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from ._core import RankAndSize, checksum, find_replicas, pickled_class, pytree, rank_error
+from ._core import (
+    RandomStates,
+    RankAndSize,
+    checksum,
+    find_replicas,
+    pickled_class,
+    pytree,
+    rank_error,
+)
 from .arguments import CallArguments, Parameters
 from .axes import spans_subgroup
 from .sharded import full_tensor
@@ -266,8 +272,11 @@ def _compute(metric: _Metric) -> list[object]:
 
     We call the class's ``compute``, because the instance's would synchronize the states again.
     """
-    with _preserve_random_state(metric.device):
+    random_states = RandomStates([metric.device])
+    try:
         result = type(metric).compute(metric)
+    finally:
+        random_states.restore()
     leaves: list[object] = pytree.tree_leaves(result)
     return leaves
 
@@ -282,17 +291,3 @@ def _is_close(first: object, second: object) -> bool:
     # Allow some tolerance: metrics use float32, and the summation order depends on the number of
     # ranks.
     return torch.allclose(first_values, second_values, rtol=1e-4, atol=0, equal_nan=True)
-
-
-@contextmanager
-def _preserve_random_state(device: torch.device) -> Iterator[None]:
-    """Restore the global PyTorch, NumPy and Python RNG states when the block exits."""
-    python_state = random.getstate()
-    numpy_state = np.random.get_state()
-    accelerators = [] if device.type == "cpu" else [device]
-    try:
-        with torch.random.fork_rng(accelerators, device_type=device.type):
-            yield
-    finally:
-        random.setstate(python_state)
-        np.random.set_state(numpy_state)

@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader
 
+from .._utils.rng import RandomStates
 from .._utils.torch_internals import pytree
 from ..errors import ArgumentError
 from ._exact import find_tensors
@@ -27,14 +28,11 @@ class SplitBatch(NamedTuple):
 
 def split_batch(batch: Any, size: int) -> SplitBatch:
     """Split a batch, or a dataloader's first batch, without changing the global RNG states."""
-    states = random_states()
+    states = RandomStates()
     try:
         return _split(_loader_of(batch) if is_datamodule(batch) else batch, size)
     finally:
-        python_state, numpy_state, torch_state = pickle.loads(states)
-        random.setstate(python_state)
-        np.random.set_state(numpy_state)
-        torch.set_rng_state(torch.from_numpy(torch_state))
+        states.restore()
 
 
 def is_datamodule(batch: object) -> bool:

@@ -7,12 +7,11 @@ get the same dropout mask.
 
 from __future__ import annotations
 
-from functools import partial
 from typing import TYPE_CHECKING
 
 import torch
 
-from .._core import disable_compile, is_capturing, rank_error
+from .._core import disable_compile, get_rng_state, is_capturing, rank_error, set_rng_state
 from ..capture import captured_generator
 from ..consistency import replaced_generators
 
@@ -47,23 +46,17 @@ def seed_shard(
     """
     if device.type == "cuda" and is_capturing():
         return _reject_captured_random_ops(layout, device)
-    get_state = torch.get_rng_state
-    set_state = torch.set_rng_state
-    if device.type != "cpu":
-        accelerator = torch.get_device_module(device)
-        get_state = partial(accelerator.get_rng_state, device)
-        set_state = partial(accelerator.set_rng_state, device=device)
 
     cpu_state_before_seed = torch.get_rng_state()
     generator = torch.Generator(device).manual_seed(sample_local_seed(layout))
     local_state = generator.get_state()
-    shared_state = get_state()
-    set_state(local_state)
+    shared_state = get_rng_state(device)
+    set_rng_state(local_state, device)
 
     @disable_compile
     def restore() -> None:
-        is_unused = not uses_rng and get_state().equal(local_state)
-        set_state(shared_state)
+        is_unused = not uses_rng and get_rng_state(device).equal(local_state)
+        set_rng_state(shared_state, device)
         if is_unused:
             torch.set_rng_state(cpu_state_before_seed)
 
