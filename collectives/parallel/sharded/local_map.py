@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 from torch.autograd.graph import get_gradient_edge
 
-from .._core import disable_compile, protect, pytree, rank_error, tensor_version
+from .._core import disable_compile, pytree, rank_error, tensor_version, walk
 from ..torch_internals import disable_subclass_functions
 from .dispatch import Function
 from .gather_debug import current_operation
@@ -483,26 +483,17 @@ def _find_unused_inputs(
     """
     if not torch.is_grad_enabled():
         return []
+
+    def edges_inside_function(node: Node) -> Sequence[object]:
+        return () if node in inputs_by_node else node.next_functions
+
     recorded = [y for y in _tensors(outputs) if y.requires_grad]
-    pending = [get_gradient_edge(y).node for y in recorded]
-    protect(pending)
-    visited = set()
-    while pending:
-        node = pending.pop()
-        if node in visited:
-            continue
-        visited.add(node)
-        is_leaf = hasattr(node, "variable")  # Only AccumulateGrad has this attribute.
-        if is_leaf:
-            problem = (
-                "the function uses a tensor that requires grad but wasn't passed as an argument"
-            )
-            raise _invalid_call_error(exchange, problem, _PASS_AS_ARGUMENT)
-        if node in inputs_by_node:
-            continue
-        for child, _ in node.next_functions:
-            if child is not None:
-                pending.append(child)
+    roots = [get_gradient_edge(y).node for y in recorded]
+    visited = set(walk(roots, edges_inside_function))
+    has_leaf = any(hasattr(node, "variable") for node in visited)  # Only AccumulateGrad has this.
+    if has_leaf:
+        problem = "the function uses a tensor that requires grad but wasn't passed as an argument"
+        raise _invalid_call_error(exchange, problem, _PASS_AS_ARGUMENT)
     return [x for node, x in inputs_by_node.items() if node not in visited]
 
 
