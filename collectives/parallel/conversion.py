@@ -12,13 +12,13 @@ from torch import nn
 from ..errors import ArgumentError, ContextError, TopologyError
 from ._core import disable_compile, endpoint_of, inline_or_skip, pickled_class
 from .consistency import warming_up
+from .overrides import Override
 
 if TYPE_CHECKING:
     from torch.utils.hooks import RemovableHandle
 
     from .. import Exchange
     from .axes import Axis
-    from .overrides import Override
 
 
 # The attribute that stores a model's conversions. It's pickled and deep-copied with the model.
@@ -105,14 +105,24 @@ class Attachment:
     def __getstate__(self) -> dict[str, Any]:
         return {name: value for name, value in vars(self).items() if name != "conversion"}
 
+
+class AttachedForward(Override, Attachment):
+    """Overrides a module's ``forward`` while its conversion isn't paused."""
+
+    def __init__(self, conversion: Conversion, module: nn.Module) -> None:
+        super().__init__(module, "forward")
+        conversion.add_attachment(self)
+
     @inline_or_skip
-    def is_bypassed(self) -> bool:
-        """Return whether to skip straight to the original method, without binding the Exchange."""
-        if self.conversion.is_paused:
-            return True
-        # Bypass the attachment under torch.export, which doesn't support our compile_only_callees
-        # decorator.
-        return torch.compiler.is_exporting()
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        """Call ``_run``, or skip straight to the original method without binding the Exchange."""
+        # torch.export doesn't support the compile_only_callees decorator that subclasses use.
+        if self.conversion.is_paused or torch.compiler.is_exporting():
+            return self.original(*args, **kwargs)
+        return self._run(args, kwargs)
+
+    def _run(self, args: tuple[object, ...], kwargs: dict[str, object]) -> object:
+        raise NotImplementedError
 
 
 @pickled_class("parallel.conversion")

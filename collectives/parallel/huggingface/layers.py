@@ -31,14 +31,12 @@ from .. import torch_internals as internals
 from .._core import (
     after_backward,
     disable_compile,
-    inline_or_skip,
     is_plain_backward,
     pickled_class,
     pytree,
     rank_error,
     upcast,
 )
-from ..conversion import Attachment
 from ..sharded import ShardedTensor, full_tensor
 from ..sharded.generators import seed_shard
 from ..sharded.local import assemble, linear_map, localize
@@ -96,7 +94,7 @@ class Obstacle(Enum):
 
 
 @pickled_class("parallel.layer_forward")
-class LayerForward(ProbedForward, Attachment):
+class LayerForward(ProbedForward):
     """Overrides ``forward`` for a layer, or for a block directly inside a layer.
 
     Attributes:
@@ -106,24 +104,16 @@ class LayerForward(ProbedForward, Attachment):
     conversion: TextConversion
 
     def __init__(self, conversion: TextConversion, module: nn.Module, path: str) -> None:
-        super().__init__(module, "forward")
-        conversion.add_attachment(self)
+        super().__init__(conversion, module)
         self.path = path
-
-    @inline_or_skip
-    def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        """Run the module in the cheapest way that's known to be correct."""
-        if self.is_bypassed():
-            return self.original(*args, **kwargs)
-        return self._run(args, kwargs)
 
     @compile_only_callees
     def _run(self, args: tuple[object, ...], kwargs: dict[str, object]) -> object:
-        """Run the module. Under ``torch.compile``, only the module's own code is compiled.
+        """Run the module in the cheapest way that's known to be correct.
 
-        If Dynamo traced through this object, it would guard on the object's identity, so every
-        layer would need separate graphs. It would also compile every helper that isn't explicitly
-        disabled.
+        Under ``torch.compile``, only the module's own code is compiled. If Dynamo traced through
+        this object, it would guard on the object's identity, so every layer would need separate
+        graphs. It would also compile every helper that isn't explicitly disabled.
         """
         if not has_sharded_argument(*args, **kwargs):
             return self.original(*args, **kwargs)

@@ -31,8 +31,7 @@ from .._core import (
     rank_error,
 )
 from ..consistency import comparable_inputs
-from ..conversion import Attachment
-from ..overrides import Override
+from ..conversion import AttachedForward
 from ..sharded import full_tensor
 from .allowlist import is_allowlisted_forward
 from .attention import intercept_attention
@@ -122,21 +121,14 @@ def _shard_positions(
 
 
 @pickled_class("parallel.sharded_forward")
-class _ShardedForward(Override, Attachment):
+class _ShardedForward(AttachedForward):
     """Overrides ``forward`` on a model, backbone or text model. A call may start at any of them."""
 
     conversion: TextConversion
 
     def __init__(self, conversion: TextConversion, module: nn.Module) -> None:
-        super().__init__(module, "forward")
-        conversion.add_attachment(self)
+        super().__init__(conversion, module)
         self.is_text_model = module is conversion.text_model
-
-    @inline_or_skip
-    def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        if self.is_bypassed():
-            return self.original(*args, **kwargs)
-        return self._run(args, kwargs)
 
     @compile_only_callees
     def _run(self, args: tuple[object, ...], kwargs: dict[str, object]) -> object:

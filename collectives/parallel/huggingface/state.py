@@ -6,7 +6,7 @@ import threading
 from typing import TYPE_CHECKING, Literal, NamedTuple, cast
 
 from .._core import disable_compile, pickled_class
-from ..overrides import Override
+from ..conversion import AttachedForward
 from ..sequence import SequenceConversion
 from .compiling import intercept_checkpoint, restore_checkpoint
 from .hub_kernels import guard_kernels
@@ -37,7 +37,7 @@ class TokenArguments(NamedTuple):
     masks: frozenset[str]
 
 
-class ProbedForward(Override):
+class ProbedForward(AttachedForward):
     """An override of a module's ``forward`` that stores the result of probing that module.
 
     Attributes:
