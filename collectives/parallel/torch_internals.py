@@ -151,12 +151,15 @@ def restrict_data_assignment(cls: type[Tensor]) -> torch.library.Library:
 def make_wrapper_subclass[T: torch.Tensor](
     cls: type[T],
     shape: Sequence[int],
-    stride: Sequence[int],
-    offset: int,
     dtype: torch.dtype,
     device: torch.device,
+    stride: Sequence[int] | None = None,
+    offset: int | None = None,
 ) -> T:
-    """Create a tensor with no backing memory. Accessing its data pointer raises an error."""
+    """Create a tensor with no backing memory. Accessing its data pointer raises an error.
+
+    The tensor is contiguous by default.
+    """
     x = torch.Tensor._make_wrapper_subclass(cls, shape, stride, offset, dtype=dtype, device=device)
     torch._C._set_throw_on_mutable_data_ptr(x)
     return x

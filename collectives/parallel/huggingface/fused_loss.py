@@ -142,8 +142,7 @@ class _MissingLogits(Tensor):
     def __new__(
         cls, shape: Sequence[int], dtype: torch.dtype, device: torch.device, where: RankAndSize
     ) -> _MissingLogits:
-        strides = torch.empty(shape, device="meta").stride()
-        logits = internals.make_wrapper_subclass(cls, shape, strides, 0, dtype, device)
+        logits = internals.make_wrapper_subclass(cls, shape, dtype, device)
         logits.origin = where
         return logits
 
