@@ -294,7 +294,7 @@ def _run_original(
         # Keep the mask boolean. The model's attention function has its own way of merging the mask
         # with position_bias, and an additive mask would change the result for tokens that can only
         # attend to padding.
-        mask = recipe.original()
+        mask = recipe.original
     options = call.options
     if mask is None and recipe.is_causal and "is_causal" in options:
         # Attention modules that pass is_causal only set it to True if there's no mask. This module
