@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import math
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
 import torch
 import torch.nn.functional as F  # noqa: N812 - the conventional alias
@@ -40,14 +40,6 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from ..layout import Layout
-
-
-class _NormOptions(NamedTuple):
-    """The arguments that batch, group and instance norm have in common."""
-
-    weight: Tensor | None
-    bias: Tensor | None
-    eps: float
 
 
 @function_rule(F.batch_norm)
@@ -104,9 +96,8 @@ def _group_norm(
     with torch.no_grad():
         tiny = local.new_zeros(1, channel_count, 2)
         dtype = func(tiny, num_groups, weight, bias, eps).dtype
-    parameters = _NormOptions(weight, bias, eps)
     group_size = channel_count // num_groups
-    y = _normalize_each_sample(local.to(dtype), layout, parameters, group_size)
+    y = _normalize_each_sample(local.to(dtype), layout, weight, bias, eps, group_size)
     result = assemble(y, layout, like=x)
     return relayout(result, layout_of(x))
 
@@ -128,8 +119,7 @@ def _instance_norm(
     require(not has_running_statistics, "track_running_stats=False")
     require(x.dim() > 2, "an input with a spatial dimension")
     layout = _layout_for_groups(x)
-    parameters = _NormOptions(weight, bias, eps)
-    y = _normalize_each_sample(localize(x, layout), layout, parameters, group_size=1)
+    y = _normalize_each_sample(localize(x, layout), layout, weight, bias, eps, group_size=1)
     result = assemble(y, layout)
     return relayout(result, layout_of(x))
 
@@ -143,19 +133,22 @@ def _layout_for_groups(x: Tensor) -> Layout:
 
 
 def _normalize_each_sample(
-    local: Tensor, layout: Layout, parameters: _NormOptions, group_size: int
+    local: Tensor,
+    layout: Layout,
+    weight: Tensor | None,
+    bias: Tensor | None,
+    eps: float,
+    group_size: int,
 ) -> Tensor:
     """Normalize an ``(N, C, ...)`` shard by treating it as one sample with ``N * C`` channels."""
     sample_count = len(local)
     spatial_shape = local.shape[2:]
     folded = local.reshape(1, -1, *spatial_shape)
-    weight, bias, eps = parameters
     if weight is not None:
         weight = weight.repeat(sample_count)
     if bias is not None:
         bias = bias.repeat(sample_count)
-    repeated = _NormOptions(weight, bias, eps)
-    y = _normalize(folded, layout, repeated, group_size)
+    y = _normalize(folded, layout, weight, bias, eps, group_size)
     return y.view(local.shape)
 
 
@@ -200,7 +193,14 @@ def _layer_norm(func: Function, x: Tensor, shape: Sequence[int], **options: Any)
 # ---- cross-rank statistics -----------------------------------------------------------------------
 
 
-def _normalize(x: Tensor, layout: Layout, parameters: _NormOptions, group_size: int = 1) -> Tensor:
+def _normalize(
+    x: Tensor,
+    layout: Layout,
+    weight: Tensor | None,
+    bias: Tensor | None,
+    eps: float,
+    group_size: int = 1,
+) -> Tensor:
     """Normalize each group of ``group_size`` channels of an ``(N, C, ...)`` shard."""
     local_mean, local_var, proxy = _Moments.apply(x)
     mean, var = _combine_moments(local_mean, local_var, layout, group_size)
@@ -208,12 +208,12 @@ def _normalize(x: Tensor, layout: Layout, parameters: _NormOptions, group_size: 
     # We compute (x - center) * scale + shift, where center is the mean, rounded and detached. The
     # shift corrects for the rounding error and carries the mean's gradient.
     center = mean.detach().to(proxy.dtype).contiguous()  # The kernels assume that it's contiguous.
-    scale = (var + parameters.eps).rsqrt()
-    if parameters.weight is not None:
-        scale = scale * parameters.weight
+    scale = (var + eps).rsqrt()
+    if weight is not None:
+        scale = scale * weight
     shift = (center - mean) * scale
-    if parameters.bias is not None:
-        shift = shift + parameters.bias
+    if bias is not None:
+        shift = shift + bias
     # Stack scale and shift so that a single all-reduce sums both gradients.
     stacked = torch.stack([scale, shift])
     stacked = replicate(stacked, layout)
@@ -493,6 +493,5 @@ def _recorded_gradients(
     x = x.view_as(x).requires_grad_()
     weight = weight.view_as(weight).requires_grad_()
     bias.requires_grad_()
-    parameters = _NormOptions(weight, bias, eps)
-    y = _normalize(x, layout, parameters)
+    y = _normalize(x, layout, weight, bias, eps)
     return torch.autograd.grad(y, (x, weight, bias), grad, create_graph=True)
