@@ -79,8 +79,7 @@ def plan_halo(
         needed: The global rows that each rank needs. They may span any number of shards.
         wraps: Whether out-of-bounds rows wrap around (at most once). If not, they're zeros.
     """
-    positions = range(len(needed))
-    owned = tuple(_only_run(split, position) for position in positions)
+    owned = rows_by_rank(split)
     if needed == owned:
         return None
     own_position = split.group.position
@@ -125,11 +124,10 @@ def plan_halo(
     )
 
 
-def _only_run(split: Split, position: int) -> range:
-    runs = split.ranges(position)
-    if not runs:
-        return range(0)
-    return runs[0]
+def rows_by_rank(split: Split) -> tuple[range, ...]:
+    """Return each rank's rows. No rank may have more than one run in ``split``."""
+    runs_by_rank = map(split.ranges, range(len(split.counts)))
+    return tuple(runs[0] if runs else range(0) for runs in runs_by_rank)
 
 
 def _overlap(owned: range, shift: int, needed: range) -> range:

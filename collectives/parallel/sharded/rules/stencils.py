@@ -12,12 +12,13 @@ import torch.nn.functional as F  # noqa: N812 - the conventional alias
 from torch import Tensor
 
 from ..dispatch import Function, function_rule, require
+from ..halos import rows_by_rank
 from ..local import assemble
 from ..tensor import layout_of
 from .indexing import max_and_position
 from .operands import is_sharded_along, require_split
 from .reductions import sharded_mean
-from .tiles import apply_to_tile, option_at, output_layout, rows_by_rank, shifted, slide
+from .tiles import apply_to_tile, option_at, output_layout, shifted, slide
 from .windows import PaddedWindow, Padding, TransposedWindow, Window
 
 # An option such as ``stride``, with either one value for all spatial dimensions or one for each.

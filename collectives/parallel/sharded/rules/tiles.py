@@ -8,7 +8,7 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, NamedTuple
 
 from ..dispatch import Function, require
-from ..halos import HaloGeometry, apply_with_halos, plan_halo
+from ..halos import HaloGeometry, apply_with_halos, plan_halo, rows_by_rank
 from ..layout import Layout, Split
 from ..local import assemble, localize, replicate
 from ..tensor import layout_of
@@ -163,12 +163,6 @@ def _output_split(group: Group, size: int) -> Split:
     rank_count = len(group.ranks)
     require(size >= rank_count, "an output with at least as many rows as ranks")
     return Split.even(group, size)
-
-
-def rows_by_rank(split: Split) -> list[range]:
-    """Return each rank's rows. Every rank must have exactly one run in ``split``."""
-    positions = range(len(split.counts))
-    return [split.ranges(position)[0] for position in positions]
 
 
 def shifted(rows: range, offset: int) -> range:

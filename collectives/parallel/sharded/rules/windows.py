@@ -73,14 +73,12 @@ class Window(NamedTuple):
         return full_windows
 
     def tile(self, rows: range, size: int) -> range:
-        first_window_start = rows.start * self.stride - self.before
-        last_window_start = rows[-1] * self.stride - self.before
-        last_window_stop = last_window_start + self.extent
+        read = _rows_read(self, rows)
         # A stride larger than the kernel skips some input rows. We include them anyway, because the
         # tile is then often identical to this rank's shard.
         skipped_stop = rows.stop * self.stride
-        stop = max(last_window_stop, skipped_stop)
-        tile = _clip(first_window_start, stop, size, min_rows=self.extent)
+        stop = max(read.stop, skipped_stop)
+        tile = _clip(read.start, stop, size, min_rows=self.extent)
         aligned_start = tile.start - tile.start % self.stride
         return range(aligned_start, tile.stop)
 
@@ -114,18 +112,16 @@ class PaddedWindow(NamedTuple):
         return window.output_size(size)
 
     def tile(self, rows: range, size: int) -> range:
-        first_window_start = rows.start * self.stride - self.before
-        last_window_start = rows[-1] * self.stride - self.before
-        last_window_stop = last_window_start + self.extent
+        read = _rows_read(self, rows)
         # A stride larger than the kernel skips some input rows. We include them anyway, because the
         # tile is then often identical to this rank's shard. For example, with extent 1 and stride
         # 2, output rows 0 to 2 read rows 0, 2 and 4, and we add row 5 to the tile. We can't add row
         # 6, because that would complete another window.
-        next_window_stop = last_window_stop + self.stride
+        next_window_stop = read.stop + self.stride
         skipped_stop = rows.stop * self.stride
         skipped_stop = min(skipped_stop, next_window_stop - 1, size)
-        stop = max(last_window_stop, skipped_stop)
-        return range(first_window_start, stop)
+        stop = max(read.stop, skipped_stop)
+        return range(read.start, stop)
 
     def first_output(self, tile: range) -> int:
         padded_start = tile.start + self.before
@@ -222,6 +218,13 @@ class Padding(NamedTuple):
 
     def first_output(self, tile: range) -> int:
         return tile.start
+
+
+def _rows_read(window: Window | PaddedWindow, rows: range) -> range:
+    """Return the input rows that the output ``rows`` read, including any padding."""
+    first_window_start = rows.start * window.stride - window.before
+    last_window_start = rows[-1] * window.stride - window.before
+    return range(first_window_start, last_window_start + window.extent)
 
 
 def _clip(start: int, stop: int, size: int, min_rows: int) -> range:
