@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from ...errors import ExchangeError
-from .._core import endpoint_of, send_and_receive, upcast, upload
+from .._core import CHANNELS_LAST, endpoint_of, send_and_receive, upcast, upload
 from .layout import Integers, Layout, Split, overlay
 
 if TYPE_CHECKING:
@@ -103,10 +103,8 @@ def shape_with_rows(x: Tensor, dim: int, rows: int) -> list[int]:
 
 def memory_format_of(local: Tensor) -> torch.memory_format:
     """Return the memory format that best matches a shard. The shard doesn't have to be dense."""
-    if local.dim() == 4 and local.stride(1) == 1:
-        return torch.channels_last
-    if local.dim() == 5 and local.stride(1) == 1:
-        return torch.channels_last_3d
+    if local.dim() in CHANNELS_LAST and local.stride(1) == 1:
+        return CHANNELS_LAST[local.dim()]
     return torch.contiguous_format
 
 

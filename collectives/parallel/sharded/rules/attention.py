@@ -20,7 +20,7 @@ from ..generators import seed_shard
 from ..layout import Split
 from ..local import assemble, localize, relayout, replicate
 from ..tensor import ShardedTensor, is_split, layout_of
-from .operands import fits, is_sharded_along, without_empty_shards
+from .operands import fits, is_sharded_along, split_within, without_empty_shards
 
 if TYPE_CHECKING:
     from ..layout import Layout
@@ -280,10 +280,7 @@ def _split_of_keys(call: _Attention) -> tuple[Split, bool]:
         # consecutive and zigzag.
         is_zigzag = query_split != Split.even(group, size)
         return Split.even(group, size, zigzag=is_zigzag), is_zigzag
-    key_split = layout_of(call.key).splits.get(_TOKENS)
-    if key_split is not None and key_split.group == group:
-        return key_split, False
-    return Split.even(group, size), False
+    return split_within(group, call.key, _TOKENS), False
 
 
 def _with_one_batch_dim(x: Tensor) -> Tensor:

@@ -18,7 +18,15 @@ from ..layout import Layout, Split
 from ..local import assemble, localize, relayout, replicate
 from ..tensor import is_split, layout_of
 from ..transfer import sum_over
-from .operands import broadcast_shape, common_layout, fits, negative_dim, require_split
+from .operands import (
+    append_dims,
+    broadcast_shape,
+    common_layout,
+    fits,
+    negative_dim,
+    require_split,
+    row_slice,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -177,10 +185,7 @@ def _select_rows(x: Tensor, items: Mapping[int, _Item], integer_dims: list[int])
             continue
         size = x.shape[dim]
         require(-size <= item < size, "indices that are in bounds")
-        if item == -1:  # The slice -1:0 would be empty.
-            slices[dim] = slice(item, None)
-        else:
-            slices[dim] = slice(item, item + 1)
+        slices[dim] = row_slice(item)
     index = tuple(slices.values())
     rows = Tensor.__getitem__(x, index)
     return _with_sharded_gradient(rows).squeeze(integer_dims)
@@ -199,12 +204,6 @@ def _with_sharded_gradient(rows: Tensor) -> Tensor:
 
     rows.register_hook(shard_gradient)
     return rows
-
-
-def _append_dims(x: Tensor, count: int) -> Tensor:
-    """Append ``count`` dimensions of size 1."""
-    new_sizes = (1,) * count
-    return x.reshape(x.shape + new_sizes)
 
 
 # ---- masks ---------------------------------------------------------------------------------------
@@ -294,7 +293,7 @@ def _fill_by_mask(
 
     trailing_count = x.dim() - end_dim
     mask = mask.to(x.device, non_blocking=True)
-    mask = _append_dims(mask, trailing_count)
+    mask = append_dims(mask, trailing_count)
     value = value.to(x.device, non_blocking=True)
     result = torch.where(mask, value, x)
     if func is aten.index_put.default:
@@ -449,7 +448,7 @@ def _look_up(
         if split.count == 0:
             local = local.sum(dim, keepdim=True, dtype=local.dtype)
     values = select(local, local_indices)
-    is_owner = _append_dims(is_owner, trailing_count)
+    is_owner = append_dims(is_owner, trailing_count)
     contribution = values.where(is_owner, 0)
     return assemble(contribution, result_layout, total=indexed.axes)
 

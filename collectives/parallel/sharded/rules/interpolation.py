@@ -18,7 +18,7 @@ from ..._core import upload
 from ..dispatch import Function, function_rule, require
 from ..local import assemble
 from ..tensor import layout_of
-from .operands import require_only_spatial_splits, spatial_dims
+from .operands import append_dims, require_only_spatial_splits, single_element, spatial_dims
 from .tiles import apply_to_tile, first_channels_last, option_at, output_layout
 
 if TYPE_CHECKING:
@@ -42,9 +42,7 @@ def _interpolate(func: Function, x: Tensor, **options: Any) -> Tensor:
         require(x.is_floating_point(), "a floating-point tensor for a linear mode")
 
     # Resize a single element to validate the mode and find the result dtype under autocast.
-    element_shape = [1] * x.dim()
-    element = torch.zeros(element_shape, dtype=x.dtype, device=x.device)
-    result_dtype = func(element, size=1, mode=mode).dtype
+    result_dtype = func(single_element(x), size=1, mode=mode).dtype
     wide_dtype = torch.promote_types(x.dtype, torch.float32)
 
     sources = {}
@@ -110,7 +108,5 @@ def _resample(x: Tensor, dim: int, sources: Tensor, *, is_linear: bool) -> Tenso
     if not is_linear:
         return lower
     upper = x.index_select(dim, sources.ceil().long())
-    trailing_count = -1 - dim
-    trailing_shape = [1] * trailing_count
-    weight = sources.frac().view(-1, *trailing_shape)
+    weight = append_dims(sources.frac(), count=-1 - dim)
     return lower * (1 - weight) + upper * weight

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import cast
+from typing import TYPE_CHECKING, cast
 
 import torch
 from torch import Tensor
@@ -12,6 +12,9 @@ from ..dispatch import require
 from ..layout import Layout, Split
 from ..local import localize, order_of
 from ..tensor import is_split, layout_of
+
+if TYPE_CHECKING:
+    from ..._core import Group
 
 # The ``dim`` argument of a reduction.
 Dims = int | Sequence[int] | None
@@ -71,6 +74,15 @@ def fits(layout: Layout, shape: Sequence[int]) -> bool:
 def is_sharded_along(x: Tensor, dim: int) -> bool:
     """Return whether ``x`` is a split tensor that's sharded along ``dim`` (a negative index)."""
     return is_split(x) and dim in layout_of(x).splits
+
+
+def split_within(group: Group, x: Tensor, dim: int) -> Split:
+    """Return ``x``'s split if it's already sharded across ``group``, or else an even split."""
+    if is_sharded_along(x, dim):
+        split = layout_of(x).splits[dim]
+        if split.group == group:
+            return split
+    return Split.even(group, x.shape[dim])
 
 
 def broadcast_shape(tensors: Sequence[Tensor]) -> torch.Size:
@@ -138,3 +150,21 @@ def is_channels_last(x: Tensor) -> bool:
         return False
     channels_last_order = (0, *range(2, ndim), 1)
     return order_of(x) == channels_last_order
+
+
+def append_dims(x: Tensor, count: int) -> Tensor:
+    """Append ``count`` dimensions of size 1."""
+    new_sizes = (1,) * count
+    return x.reshape(x.shape + new_sizes)
+
+
+def row_slice(index: int) -> slice:
+    """Return the slice that contains only row ``index``, which may be negative."""
+    if index == -1:  # The slice -1:0 would be empty.
+        return slice(index, None)
+    return slice(index, index + 1)
+
+
+def single_element(x: Tensor) -> Tensor:
+    """Return a plain tensor like ``x``, with every dimension of size 1."""
+    return torch.zeros([1] * x.dim(), dtype=x.dtype, device=x.device)

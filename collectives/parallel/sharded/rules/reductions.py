@@ -19,7 +19,7 @@ from ..local import assemble, localize, relayout
 from ..tensor import layout_of
 from ..transfer import communicating
 from .along_dims import along_unsharded_dims
-from .operands import Dims, negative_dim, negative_dims, require_split
+from .operands import Dims, negative_dim, negative_dims, require_split, single_element
 
 aten = torch.ops.aten
 
@@ -235,9 +235,7 @@ def _reduce_shard(reduce: _Reduction, local: Tensor, dims: list[int]) -> Tensor:
     shape = list(local.shape)
     for dim in dims:
         shape[dim] = min(shape[dim], 1)
-    element_shape = [1] * local.dim()
-    element = local.new_zeros(element_shape)
-    reduced = reduce(element, dims, True)  # The reduction may change the dtype.
+    reduced = reduce(single_element(local), dims, True)  # The reduction may change the dtype.
     return reduced.new_empty(shape)
 
 

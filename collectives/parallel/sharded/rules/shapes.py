@@ -16,14 +16,13 @@ from .operands import (
     common_layout,
     fits,
     is_channels_last,
-    is_sharded_along,
     negative_dim,
     negative_dims,
     require_split,
+    split_within,
 )
 
 if TYPE_CHECKING:
-    from ..._core import Group
     from ..layout import Layout
 
 aten = torch.ops.aten
@@ -98,7 +97,7 @@ def _chunks_along_sharded_dim(
     splits = []
     chunks = []
     for x in tensors:
-        split = _split_within(group, x, dim)
+        split = split_within(group, x, dim)
         chunk_layout = layout.replaced({dim: split})
         splits.append(split)
         chunks.append(localize(x, chunk_layout))
@@ -112,15 +111,6 @@ def _is_ignored_by_cat(x: Tensor) -> bool:
     In ``cat``, these only affect the result's dtype.
     """
     return x.shape == (0,) and not is_split(x)
-
-
-def _split_within(group: Group, x: Tensor, dim: int) -> Split:
-    """Return ``x``'s split if it's already sharded across ``group``, or else an even split."""
-    if is_sharded_along(x, dim):
-        split = layout_of(x).splits[dim]
-        if split.group == group:
-            return split
-    return Split.even(group, x.shape[dim])
 
 
 @operator_rule(aten.stack)

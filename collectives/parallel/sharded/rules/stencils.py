@@ -16,7 +16,7 @@ from ..halos import rows_by_rank
 from ..local import assemble
 from ..tensor import layout_of
 from .indexing import max_and_position
-from .operands import is_sharded_along, require_split
+from .operands import is_sharded_along, require_split, single_element
 from .reductions import sharded_mean
 from .tiles import apply_to_tile, option_at, output_layout, shifted, slide
 from .windows import PaddedWindow, Padding, TransposedWindow, Window
@@ -229,9 +229,7 @@ def _adaptive_pool(
     require(leading_count in (1, 2), "a channel dimension and at most one batch dimension")
     require(not return_indices, "return_indices=False")
     # Pool a single element to find the result dtype under autocast.
-    element_shape = [1] * x.dim()
-    element = torch.zeros(element_shape, dtype=x.dtype, device=x.device)
-    dtype = func(element, 1).dtype
+    dtype = func(single_element(x), 1).dtype
     x = x.to(dtype)
 
     dims = range(-pooling.ndim, 0)

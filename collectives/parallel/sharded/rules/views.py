@@ -28,7 +28,7 @@ from ..tensor import (
     layout_of,
     unsupported,
 )
-from .operands import fits, is_sharded_along, negative_dim
+from .operands import fits, is_sharded_along, negative_dim, row_slice
 from .reshapes import reshape_splits
 from .strides import in_dense_copy
 
@@ -92,10 +92,8 @@ def _narrow_before_select(x: Tensor, dim: int, index: int) -> tuple[Tensor, tupl
     """Narrow ``x`` to one row before ``select``, so that reading the view only gathers that row."""
     if not is_sharded_along(x, negative_dim(x, dim)):
         return x, (dim, index)
-    stop: int | None = index + 1
-    if index == -1:  # The slice -1:0 would be empty.
-        stop = None
-    row = _view(aten.slice.Tensor, x, dim, index, stop)
+    bounds = row_slice(index)
+    row = _view(aten.slice.Tensor, x, dim, bounds.start, bounds.stop)
     return row, (dim, 0)
 
 
