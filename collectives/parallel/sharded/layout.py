@@ -364,8 +364,6 @@ class Layout:
             used_axes = set(self.axes)
             if used_axes.isdisjoint(split.group.axes):
                 added[dim] = split
-        if not added:
-            return self
         return self.replaced(added)
 
     def matching(self, shape: Sequence[int]) -> Layout:

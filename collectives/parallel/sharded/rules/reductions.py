@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -156,19 +155,7 @@ def _count_nonzero(_: Operator, x: Tensor, dim: Dims = None) -> Tensor:
     return sharded_sum(x != 0, dim)
 
 
-class _Statistic(NamedTuple):
-    """Describes what one of the variants of ``var`` returns."""
-
-    takes_root: bool
-    returns_mean: bool
-
-
-_STATISTICS: dict[OperatorPacket, _Statistic] = {
-    aten.var: _Statistic(takes_root=False, returns_mean=False),
-    aten.std: _Statistic(takes_root=True, returns_mean=False),
-    aten.var_mean: _Statistic(takes_root=False, returns_mean=True),
-    aten.std_mean: _Statistic(takes_root=True, returns_mean=True),
-}
+_STATISTICS = (aten.var, aten.std, aten.var_mean, aten.std_mean)
 
 
 @operator_rule(*_STATISTICS)
@@ -180,7 +167,6 @@ def _variance(
     correction: float | None = None,
     keepdim: bool = False,
 ) -> Tensor | tuple[Tensor, Tensor]:
-    statistic = _STATISTICS[func.overloadpacket]
     require_split(x)
     require(x.is_floating_point(), "a real floating-point tensor")
     dims = negative_dims(x, dim)
@@ -193,10 +179,10 @@ def _variance(
     mean = wide.mean(dims, keepdim=True)
     squares = (wide - mean).square_()
     result = squares.sum(dims, keepdim) / degrees_of_freedom
-    if statistic.takes_root:
+    if func.overloadpacket in (aten.std, aten.std_mean):
         result = result.sqrt()
     result = result.to(x.dtype)
-    if not statistic.returns_mean:
+    if func.overloadpacket in (aten.var, aten.std):
         return result
     if not keepdim:
         mean = mean.squeeze(dims)

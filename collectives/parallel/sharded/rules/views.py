@@ -146,10 +146,6 @@ def _wrap_view(call: _ViewCall, contents: Contents) -> Tensor:
 # Each function returns the contents for one kind of view, or raises NoRuleError to defer the view.
 
 
-def _alias(call: _ViewCall, layout: Layout) -> Contents:
-    return call.on_shard(layout)
-
-
 def _reinterpret(call: _ViewCall, layout: Layout) -> Contents:
     # A different element size would change the size of the last dimension.
     old_itemsize = call.x.dtype.itemsize
@@ -206,8 +202,7 @@ def _view_as_real(call: _ViewCall, layout: Layout) -> Contents:
 def _view_as_complex(call: _ViewCall, layout: Layout) -> Contents:
     # The last dimension contains the real and imaginary parts, which must be on the same rank.
     require(-1 not in layout.splits, "an unsharded last dimension")
-    new_dims = {dim: dim + 1 for dim in layout.splits}
-    return call.on_shard(layout.moved(new_dims))
+    return call.on_shard(layout.squeezed([-1]))
 
 
 def _slice(call: _ViewCall, layout: Layout) -> Contents:
@@ -257,10 +252,10 @@ def _sliced_rows(
 
 _MakeView = Callable[[_ViewCall, Layout], Contents]
 _LOCAL_VIEWS: dict[Operator | OperatorPacket, _MakeView] = {
-    aten.alias: _alias,
-    aten.detach: _alias,
-    PrivateAten.conj: _alias,
-    PrivateAten.neg_view: _alias,
+    aten.alias: _ViewCall.on_shard,
+    aten.detach: _ViewCall.on_shard,
+    PrivateAten.conj: _ViewCall.on_shard,
+    PrivateAten.neg_view: _ViewCall.on_shard,
     aten.view.dtype: _reinterpret,
     aten.view: _reshape,
     PrivateAten.unsafe_view: _reshape,
@@ -358,10 +353,7 @@ def _select_backward(_: Operator, grad: Tensor, shape: list[int], dim: int, inde
     all_dims = range(-len(shape), 0)
     dim = all_dims[dim]
     layout = layout_of(grad).unsqueezed(dim)
-    result = _zeros(grad, shape, layout)
-    selected = _view(aten.select.int, result, dim, index)
-    selected.copy_(grad)
-    return result
+    return _view_backward(grad, shape, layout, aten.select.int, dim, index)
 
 
 @operator_rule(aten.slice_backward)
@@ -373,10 +365,7 @@ def _slice_backward(_: Operator, grad: Tensor, shape: list[int], dim: int, *boun
     if dim in layout.splits:
         split = _split_before_slicing(layout.splits[dim], size=shape[dim])
         layout = layout.replaced({dim: split})
-    result = _zeros(grad, shape, layout)
-    selected = _view(aten.slice.Tensor, result, dim, *bounds)
-    selected.copy_(grad)
-    return result
+    return _view_backward(grad, shape, layout, aten.slice.Tensor, dim, *bounds)
 
 
 def _split_before_slicing(split: Split, size: int) -> Split:
@@ -389,8 +378,12 @@ def _split_before_slicing(split: Split, size: int) -> Split:
     return Split.even(split.group, size)
 
 
-def _zeros(like: Tensor, shape: list[int], layout: Layout) -> Tensor:
-    """Return a sharded tensor of zeros with the same dtype and device as ``like``."""
+def _view_backward(
+    grad: Tensor, shape: list[int], layout: Layout, view: Operator, *args: int
+) -> Tensor:
+    """Return a tensor of zeros with ``layout``, except that ``view(result, *args)`` is ``grad``."""
     local_shape = layout.local_shape(shape)
-    local = contents_of(like).local.new_zeros(local_shape)
-    return wrap(local, layout)
+    local = contents_of(grad).local.new_zeros(local_shape)
+    result = wrap(local, layout)
+    _view(view, result, *args).copy_(grad)
+    return result
