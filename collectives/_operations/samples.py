@@ -7,6 +7,7 @@ samplers. This doesn't communicate.
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import torch.distributed as dist
@@ -32,9 +33,13 @@ _RANDOM_SAMPLERS = (RandomSampler, SubsetRandomSampler, WeightedRandomSampler)
 def check_same_samples(handle: str, operation: str, *axes: Axis) -> None:
     """Raise an error if a loader may give different samples to the ranks along one of ``axes``.
 
-    This takes an endpoint's handle, so that compiled code can run the check while it's traced.
+    This takes an endpoint's handle, so that Dynamo can run the check while tracing. The compiled
+    graph repeats it, because the same graph may later run with another loader.
     """
     endpoint: Any = find_endpoint(handle)
+    if not getattr(endpoint.owner(), "check_samples", False):
+        return
+    endpoint.set_compiled_check(operation, partial(check_same_samples, handle, operation, *axes))
     communicator = endpoint.communicator
     for loader in _find_loaders(endpoint):
         sampler = find_sampler(loader)
@@ -64,17 +69,15 @@ def repeats_batch(endpoint: Endpoint, group: Group, batch_size: int) -> bool:
     We assume that fewer samples are a slice of the batch, so a short last batch isn't checked. If
     we can only see the sampler, we don't know the batch's size, so any number of samples counts.
     """
-    loaders = _find_loaders(endpoint)
-    for loader in loaders:
+    for loader in _find_loaders(endpoint):
         sampler = find_sampler(loader)
-        if _count_among(endpoint, group, getattr(sampler, "shared_by", ())) < 2:
-            return False
-        loaded = getattr(sampler, "local_batch_size", None)
-        if loaded is None:
-            loaded = min(getattr(loader, "batch_size", None) or 1, len(sampler))
-        if batch_size < loaded:
-            return False
-    return bool(loaders)
+        if _count_among(endpoint, group, getattr(sampler, "shared_by", ())) > 1:
+            loaded = getattr(sampler, "local_batch_size", None)
+            if loaded is None:
+                loaded = min(getattr(loader, "batch_size", None) or 1, len(sampler))
+            if batch_size >= loaded:
+                return True
+    return False
 
 
 def find_sampler(loader: object) -> Any:
@@ -90,12 +93,12 @@ def find_sampler(loader: object) -> Any:
 
 
 def _find_loaders(endpoint: Endpoint) -> list[object]:
-    """Return the framework's loaders. If we can't see any, return our own samplers instead."""
+    """Return the framework's loaders whose samplers we can see, or else our own samplers."""
     samplers = endpoint.communicator.samplers
     # A loss may not have an adapter, but the Exchange that the user passed to the sampler does.
     endpoints = {endpoint, *filter(None, map(find_endpoint, samplers.values()))}
     loaders = [loader for x in endpoints for loader in x.settings.adapter.loaders()]
-    return loaders or list(samplers)
+    return [loader for loader in loaders if find_sampler(loader) is not None] or list(samplers)
 
 
 def _ranks_with_same_samples(sampler: Any) -> Sequence[int]:

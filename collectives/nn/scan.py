@@ -62,8 +62,7 @@ def scan_states(decay: Tensor, state: Tensor, exchange: Exchange, *, axis: Axis 
     Source: Hillis and Steele 1986, "Data parallel algorithms"; MPI_Exscan.
     """
     group = find_group(exchange.topology, exchange.rank, axis, "scan_states")
-    if exchange.check_samples:
-        check_same_samples(exchange._endpoint.handle, "scan_states", axis)
+    check_same_samples(exchange._endpoint.handle, "scan_states", axis)
     ranks = group.ranks
     position = group.position
     initial = torch.zeros_like(decay * state)

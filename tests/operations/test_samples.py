@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import pickle
+from functools import partial
 
 import lightning.pytorch as pl
 import pytest
@@ -125,6 +126,50 @@ def test_forgotten_validation_sampler(is_compiled):
     with pytest.raises(Exception, match=DIFFERENT):  # Dynamo wraps our error in its own.
         fit(module)
     assert module.num_steps == 3
+
+
+@pytest.mark.slow
+@pytest.mark.ranks(2)
+@pytest.mark.parametrize("name", LAYERS)
+def test_compiled_graph_that_runs_with_another_loader(name):
+    fabric = make_runtime("Fabric")
+    line = Exchange(LINE, FabricAdapter(fabric))
+    fabric.launch()
+    compiled = torch.compile(LAYERS[name][0], backend="aot_eager")
+    check_layer(name, SAMPLES[:2], line, lambda _: compiled)
+    loader = fabric.setup_dataloaders(ordinary(line))
+    with pytest.raises(ExchangeMismatch, match=DIFFERENT):
+        check_layer(name, next(iter(loader)), line, lambda _: compiled)
+    line.check_samples = False
+    check_layer(name, SAMPLES[:2], line, lambda _: compiled)
+
+
+class Prefetcher:
+    def __init__(self, loader):
+        self._loader = loader
+
+    def __iter__(self):
+        return iter(self._loader)
+
+
+@pytest.mark.slow
+@pytest.mark.ranks(2)
+def test_our_samplers_behind_a_wrapper():
+    def make_module(replicate):
+        def loader(line):
+            options = {"batch_size": 2, "replicate": replicate, "shuffle": False}
+            return DataLoader(SAMPLES, batch_sampler=global_batch_sampler(SAMPLES, line, **options))
+
+        module = Module(partial(check_layer, "halo_exchange"), lambda x: Prefetcher(loader(x)))
+        module.predict_dataloader = lambda: loader(module.line)
+        module.predict_step = module.training_step
+        return module
+
+    right, wrong = make_module("x"), make_module(())
+    assert fit(right) == 4
+    assert len(make_runtime("Trainer").predict(right)) == 2
+    with pytest.raises(ExchangeMismatch, match=DIFFERENT):
+        make_runtime("Trainer").predict(wrong)
 
 
 @pytest.mark.slow
@@ -282,6 +327,7 @@ def test_loss_along_a_replicated_axis(kind, is_global):
         else:
             sampler = distributed_sampler(SAMPLES, grid, replicate="x")
             (batch,) = DataLoader(SAMPLES, 2, sampler=sampler)
+        _unrelated = distributed_sampler(SAMPLES, grid, replicate=())
         for loss in (kind(grid, axis="x"), kind()):
             with pytest.raises(ArgumentError, match=f"{REPEATED}.*data-parallel axis="):
                 loss(*features(batch), 10.0)
