@@ -75,7 +75,8 @@ def write_checkpoint(
     local_state.weights.check_shard_id(local_state.weights.shard_id, resharder.placement)
     named = _name_parameters(local_state, resharder, checkpoint, state)
     full = gather_full_checkpoint(world, resharder, named, _find_scopes(local_state, state))
-    has_failed = is_interrupted or sys.exception() is not None
+    # A loop that handles StopIteration has only run out of batches.
+    has_failed = is_interrupted or not isinstance(sys.exception(), StopIteration | None)
     (failed,) = gather_integers(world, CallKey("save_checkpoint"), [has_failed])
     try:
         if any(failed):  # Otherwise, step counts may differ by design, e.g. across replicas.
@@ -168,7 +169,7 @@ def read_local_checkpoint(
                 f"{chosen} was saved after an exception, when the ranks had different step counts"
                 " or shared parameters",
                 "Load an earlier checkpoint. To use this one anyway, pass allow_mixed_steps=True to"
-                f" {local_state.operation}, but the result won't match an uninterrupted run.",
+                f" {local_state.operation}, but the result may not match an uninterrupted run.",
                 kind=CheckpointError,
             )
         is_another_replicas = chosen not in (str(path), paths[leader])

@@ -196,3 +196,18 @@ def test_trainer_resumes_replicas_that_took_different_numbers_of_steps(rank, tmp
 
     fit(1).save_checkpoint(tmp_path / "a")
     assert fit(2, tmp_path / "a").global_step == [8, 4][rank]
+
+
+def test_replicas_that_run_out_of_batches_at_different_steps(tmp_path):
+    def program(adapter):
+        state = build(adapter, "replicas")
+        train(state, 2 + adapter.rank)
+        try:
+            next(iter([]))
+        except StopIteration:
+            state["model"].rank_local_parameters.save(tmp_path / "a", state)
+        state = build(adapter, "replicas")
+        state["model"].rank_local_parameters.load(tmp_path / "a", state)
+        return state["model"]["own"].item()
+
+    assert simulate(2, program) == pytest.approx([-2, -3])
