@@ -7,7 +7,6 @@ silently give wrong results, e.g. when each launched process runs as an independ
 from __future__ import annotations
 
 import multiprocessing
-import os
 from collections.abc import Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Union, cast
@@ -195,7 +194,7 @@ def find_context(
     elif rank_and_size is None:
         rank_and_size = _global_rank()
     rank, size = rank_and_size
-    local_rank, node_rank = local_and_node_rank(os.environ, rank, size)
+    local_rank, node_rank = local_and_node_rank(rank, size)
     reported = Context(
         rank=rank,
         size=size,
@@ -335,8 +334,8 @@ def _check_single_process(reported: Context, hint: str) -> None:
         )
     if _Process.has_had_group:  # The distributed job is over, and we're continuing on our own.
         return
-    launch = find_launch(os.environ)
-    reason = describe_incomplete_launch(os.environ, allow_lightning=True)
+    launch = find_launch()
+    reason = describe_incomplete_launch(allow_lightning=True)
     where: Launch | Context = reported
     if launch is not None and launch.size > 1:
         reason = f"{launch.launcher} started {launch.size} processes"

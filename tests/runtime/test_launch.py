@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 import torch
@@ -22,6 +24,12 @@ from collectives.errors import ContextError
 
 def env(text: str) -> dict[str, str]:
     return dict(variable.split("=") for variable in text.split())
+
+
+def under(environ, function, *args):
+    """Call ``function`` with only these environment variables set."""
+    with mock.patch.dict(os.environ, environ, clear=True):
+        return function(*args)
 
 
 TORCHRUN = env(
@@ -75,7 +83,7 @@ IN_POD = {**POD, "RANK": "3", "WORLD_SIZE": "4"}
     ],
 )
 def test_find_launch(environ: dict[str, str], expected: Launch | None) -> None:
-    assert find_launch(environ) == expected
+    assert under(environ, find_launch) == expected
 
 
 FIRST_TASK = {**SRUN, **env("SLURM_PROCID=0 SLURM_GTIDS=0,1 SLURM_TASK_PID=99999999")}
@@ -107,7 +115,7 @@ def test_command_of_a_slurm_task_overrules_its_variables(
     }
     with monkeypatch.context() as patch:
         patch.setattr(Path, "read_text", lambda path, **_: files.get(path, ""))
-        launch = find_launch({**FIRST_TASK, **env(variables)})
+        launch = under({**FIRST_TASK, **env(variables)}, find_launch)
     assert (launch is None) == is_alone
 
 
@@ -117,7 +125,7 @@ def test_shell_without_a_terminal_is_a_rank(stat: str, monkeypatch: pytest.Monke
     files = {Path("/proc/99999999/cmdline"): "/usr/bin/bash\0", Path("/proc/99999999/stat"): stat}
     with monkeypatch.context() as patch:
         patch.setattr(Path, "read_text", lambda path, **_: files.get(path, ""))
-        launch = find_launch({**FIRST_TASK, "SLURM_PTY_PORT": "1"})
+        launch = under({**FIRST_TASK, "SLURM_PTY_PORT": "1"}, find_launch)
     assert launch is not None
     assert (launch.rank, launch.size) == (0, 4)
 
@@ -133,12 +141,12 @@ def test_daemon_of_a_slurm_task_overrules_its_command(
     }
     with monkeypatch.context() as patch:
         patch.setattr(Path, "read_text", lambda path, **_: files[path])
-        launch = find_launch({**FIRST_TASK, "SLURM_GTIDS": "0"})
+        launch = under({**FIRST_TASK, "SLURM_GTIDS": "0"}, find_launch)
     assert (launch is None) == (step == "batch")
 
 
 def test_variables_count_if_the_slurm_task_is_invisible() -> None:
-    assert find_launch({**FIRST_TASK, "SLURM_PTY_PORT": "1"}) is not None
+    assert under({**FIRST_TASK, "SLURM_PTY_PORT": "1"}, find_launch) is not None
 
 
 @pytest.mark.parametrize(
@@ -165,25 +173,25 @@ def test_variables_count_if_the_slurm_task_is_invisible() -> None:
     ],
 )
 def test_incomplete_variables_are_reported(environ: dict[str, str], missing: str) -> None:
-    found = describe_incomplete_launch(environ)
+    found = under(environ, describe_incomplete_launch)
     assert missing in found if missing else not found
 
 
 def test_empty_port_counts_as_unset():
-    launch = find_launch(FIRST_TASK)._replace(single_node=True)
-    assert address_of(launch, {"MASTER_PORT": ""}) == address_of(launch, {})
+    launch = under(FIRST_TASK, find_launch)._replace(single_node=True)
+    assert under({"MASTER_PORT": ""}, address_of, launch) == under({}, address_of, launch)
 
 
 def test_launcher_node_rank_is_ignored_if_the_global_rank_differs() -> None:
-    assert local_and_node_rank(TORCHRUN, 3, 4) == (1, 1)
-    assert local_and_node_rank({**TORCHRUN, "NODE_RANK": "0"}, 2, 3) == (1, 0)
-    assert local_and_node_rank({}, 5, 6) == (5, 0)
+    assert under(TORCHRUN, local_and_node_rank, 3, 4) == (1, 1)
+    assert under({**TORCHRUN, "NODE_RANK": "0"}, local_and_node_rank, 2, 3) == (1, 0)
+    assert under({}, local_and_node_rank, 5, 6) == (5, 0)
 
 
 def address(environ: dict[str, str]) -> tuple[str, int]:
-    launch = find_launch(environ)
+    launch = under(environ, find_launch)
     assert launch is not None
-    return address_of(launch, environ)
+    return under(environ, address_of, launch)
 
 
 def test_rendezvous_address_defaults_to_first_node_and_job_port() -> None:
@@ -260,4 +268,4 @@ def test_device_is_selected_by_local_rank(
 def test_job_id_counts_only_if_its_launcher_started_all_ranks(
     environ: dict[str, str], world_size: int, expected: str
 ) -> None:
-    assert job_id(environ, world_size) == expected
+    assert under(environ, job_id, world_size) == expected
