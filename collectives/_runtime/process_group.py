@@ -94,12 +94,9 @@ class GroupChoice:
         """Replace the process group, which cannot be pickled, with a function."""
         if self.group is None or callable(self.group):
             return self.__dict__
-        state = dict(self.__dict__)
         if self.group is default_group():
-            state["group"] = _pickled_default_group
-        else:
-            state["group"] = _raise_group_not_pickled
-        return state
+            return dict(self.__dict__, group=_pickled_default_group)
+        return dict(self.__dict__, group=_raise_group_not_pickled)
 
     def find(self, strategy: object) -> ProcessGroup | None:
         """Return the chosen process group, or None for the default group.
@@ -115,10 +112,11 @@ class GroupChoice:
             return None  # No other group can exist without the default group.
         if self.group is None:
             return _mesh_group(strategy, self.mesh_axis)
-        if callable(self.group):
+        group: GroupOrFunction | None = self.group
+        if callable(group):
             # Check first, since the user's function may create a group, which needs all ranks.
             check_not_in_dataloader_worker()
-        group = self.group() if callable(self.group) else self.group
+            group = group()
         if not _is_group(group):
             raise ContextError(
                 f"group=: expected the function to return a ProcessGroup, got {group!r}. Create the"
@@ -251,9 +249,7 @@ def _resolve_device(device: torch.device | None, group: ProcessGroup | None) -> 
     """Fill in a missing device type or index from the process group."""
     if device is None:
         device = _default_device(group)
-    if group is None:
-        return with_index(device)
-    bound = group.bound_device_id
+    bound = None if group is None else group.bound_device_id
     if bound is not None and device == torch.device(bound.type):
         return bound
     return with_index(device)
