@@ -12,8 +12,9 @@ to neighbors.
 from __future__ import annotations
 
 import json
+import math
 import struct
-from collections import Counter
+from collections import Counter, defaultdict
 from functools import lru_cache
 from itertools import accumulate, pairwise
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -277,15 +278,14 @@ def check_allocation(
 ) -> None:
     """Abort the group if the tensors announced by other ranks could never fit on their devices."""
     counts = Counter(zip(specs, devices, strict=True))  # A state dict has few distinct shapes.
-    for spec, _ in counts:
+    needed_by_device: defaultdict[torch.device, int] = defaultdict(int)
+    for (spec, device), count in counts.items():
         if not _is_possible_shape(spec.shape):
             problem = f"another rank announced a tensor with an impossible shape, {spec.shape[:8]}"
             raise reject_metadata(exchange, operation, problem)
-    for device in {device for _, device in counts}:
-        needed = 0
-        for (spec, spec_device), count in counts.items():
-            if spec_device == device:
-                needed += count * spec.nbytes
+        needed_by_device[device] += count * spec.nbytes
+
+    for device, needed in needed_by_device.items():
         capacity = total_memory(device)
         if needed > capacity:
             raise reject_metadata(
@@ -315,13 +315,9 @@ def reject_metadata(
 
 
 def _is_possible_shape(shape: Sequence[int]) -> bool:
-    if len(shape) > MAX_DIMS:
+    if len(shape) > MAX_DIMS or min(shape, default=0) < 0:
         return False
-    extent = 1
-    for size in shape:
-        if size < 0:
-            return False
-        extent *= max(size, 1)
+    extent = math.prod(filter(None, shape))  # An empty dimension doesn't shrink the strides.
     return extent <= _MAX_EXTENT
 
 
