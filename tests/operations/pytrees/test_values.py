@@ -130,7 +130,7 @@ def test_no_python_call_per_tensor_in_a_description(kind: Callable[[Any], Any]) 
 
     def round_trip(tree: object) -> None:
         flat = flatten(tree, exchange, "test")
-        check_rows(tree, flat, exchange, "test", splits=False)
+        check_rows(tree, flat.spec, flat.values, exchange, "test", splits=False)
         message = discovery.encode_tree(tree, flat)
         incoming = discovery.decode_tree(exchange, "test", message, flat.spec)
         unflatten(incoming.spec, flat.tensors)
