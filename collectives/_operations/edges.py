@@ -24,6 +24,7 @@ from ..errors import TopologyError
 from ..topology import Schedule
 from ..topology.graph import check_int
 from ..topology.mesh import Cartesian
+from .algorithms import transposed
 from .pytrees.flatten import flatten, unflatten
 from .pytrees.send import send_trees
 
@@ -177,10 +178,7 @@ def send_to_all(
     tensors, values, spec = flatten(tree, self, plan.operation)
     num_edges = len(plan.sends)
     aliases = [fan_out(x, num_edges) for x in tensors]
-    trees = []
-    for edge in range(num_edges):
-        leaves = [tensor_aliases[edge] for tensor_aliases in aliases]
-        trees.append(unflatten(spec, leaves, values))
+    trees = [unflatten(spec, leaves, values) for leaves in transposed(aliases, num_edges)]
     default_like = None if len(plan.receives) == num_edges else [tree] * len(plan.receives)
     return send_trees(self, plan, trees, like=like, default_like=default_like, shapes=shapes)
 

@@ -95,10 +95,9 @@ def gossip_(
 
         buckets = [_to_bucket(group) for group in groups]
         received = send_to_all(self, plan, buckets)
-        for index, bucket in enumerate(buckets):
-            neighbors = [neighbor_buckets[index] for neighbor_buckets in received]
+        for group, bucket, *neighbors in zip(groups, buckets, *received, strict=True):
             _average_into(bucket, neighbors, weights)
-            _copy_from_bucket(groups[index], bucket)
+            _copy_from_bucket(group, bucket)
 
 
 @Traits(compares_parameters=True)
@@ -171,8 +170,7 @@ def _average_into(bucket: Tensor, neighbors: Sequence[Tensor], weights: Weights)
             nonzero_weights.append(weight)
             chunks_by_rank.append(x.split(_CHUNK_NUMEL))
 
-    for index, local_chunk in enumerate(bucket.split(_CHUNK_NUMEL)):
-        summands = [chunks[index] for chunks in chunks_by_rank]
+    for local_chunk, *summands in zip(bucket.split(_CHUNK_NUMEL), *chunks_by_rank, strict=True):
         local_chunk.copy_(weighted_sum(nonzero_weights, summands, bucket.dtype))
 
 
