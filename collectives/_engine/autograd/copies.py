@@ -114,9 +114,12 @@ class Copies:
             raise _ambiguity_error(self._communicator, "torch.autograd.grad", count, hint)
 
 
-def mark_split(communicator: Communicator, results: Sequence[Tensor | None]) -> None:
-    """Record that no earlier collective in this group makes ``results`` count more than once."""
-    Copies(communicator, "split", range(communicator.size), is_chained=False).mark([], results)
+def mark_split(
+    communicator: Communicator, results: Sequence[Tensor | None], ranks: Sequence[int] = ()
+) -> None:
+    """Record that each of ``ranks`` (by default, the entire group) has different ``results``."""
+    ranks = ranks or range(communicator.size)
+    Copies(communicator, "split", ranks, is_chained=False).mark([], results)
 
 
 def mark_compiled_copies(node: Any) -> None:

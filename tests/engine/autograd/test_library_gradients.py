@@ -107,6 +107,20 @@ def test_split_along_one_axis_keeps_the_copies_along_another():
     assert simulate(6, partial(program, same_loss=True)) == [3 * rank for rank in range(6)]
 
 
+def test_gradient_along_one_axis_keeps_the_copies_along_another():
+    def program(adapter, **options):
+        grid = Exchange(Mesh((2, 2), axes=("a", "b"), periodic=True), adapter)
+        x, w = (torch.ones((), requires_grad=True) for _ in range(2))
+        total = grid.all_reduce(x, axis="a")
+        output = grid.shift(w, axis="b") * total
+        (gradient,) = grid.grad(output, w, create_graph=True, same_loss=False)
+        return grid.grad(gradient, x, **options)[0].item()
+
+    with pytest.raises(ArgumentError, match="2 ranks share"):
+        simulate(4, program)
+    assert simulate(4, partial(program, same_loss=True)) == [1] * 4
+
+
 # ---- a total that all ranks have -----------------------------------------------------------------
 
 LOSSES = {
