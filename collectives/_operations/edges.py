@@ -98,10 +98,11 @@ def check_stride(endpoint: Endpoint, operation: str, step: Any, tensors_key: obj
     step = operator.index(step)
     last_step, last_stride = endpoint.schedule_steps.get(tensors_key, (step, 0))
     stride = step - last_step
-    if stride == last_stride > 1:
+    # A step below the period may be the user's own choice of a graph, e.g. a random one.
+    if stride == last_stride > 1 and step >= schedule.period:
         spacing = math.gcd(stride, schedule.period)  # Between the graphs that this stride reaches.
         first = step % spacing
-        if spacing > 1 and _count_groups(schedule, first, spacing) > _count_groups(schedule, 0, 1):
+        if _count_groups(schedule, first, spacing) > _count_groups(schedule, 0, 1):
             raise rank_error(
                 endpoint.communicator,
                 operation,

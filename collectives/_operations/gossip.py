@@ -304,6 +304,6 @@ def _check_mixing(topology: Topology) -> None:
                 "gossip_: the ranks would not converge to their mean, because this graph's default"
                 f" weights count rank {influence.argmax()}'s value {influence.max():.3g} times in"
                 " each step. For the mean, use graph.metropolis() if the graph is undirected; to"
-                " keep the weighted mean, pass Graph weights=[1 / (1 + len(graph.sources(dst))) for"
-                " _, dst in graph.edges]."
+                " keep the weighted mean, create the Graph with"
+                " weights=[1 / (1 + len(graph.sources(dst))) for _, dst in graph.edges]."
             )
