@@ -250,8 +250,8 @@ def make_encoder() -> nn.TransformerEncoder:
     """Return a tiny encoder whose weights don't depend on a random generator."""
     layer = nn.TransformerEncoderLayer(2, 2, 1, dropout=0, batch_first=True)
     encoder = nn.TransformerEncoder(layer, 1).double().eval().requires_grad_(False)
-    for x in encoder.parameters():
-        x.copy_(torch.arange(1, x.numel() + 1).sin().view_as(x))
+    # A single storage keeps the file small.
+    nn.utils.vector_to_parameters(torch.arange(64.0).double().sin(), encoder.parameters())
     return encoder
 
 
