@@ -85,7 +85,8 @@ def find_sampler(loader: object) -> Any:
     sampler = getattr(loader, "batch_sampler", None)
     if sampler is None:
         sampler = loader
-    while sampler is not None:
+    # Stop at our own samplers first, because their num_replicas can be slow to compute.
+    while sampler is not None and not hasattr(sampler, "shared_by"):
         if hasattr(sampler, "num_replicas") or isinstance(sampler, _RANDOM_SAMPLERS):
             break
         sampler = getattr(sampler, "sampler", None)
