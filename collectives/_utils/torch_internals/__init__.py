@@ -497,6 +497,16 @@ def resume_from_snapshot(state: dict[str, Any], key: str) -> None:
         state["_steps_since_snapshot"] = 0
 
 
+def has_dataset_state(state: dict[str, Any]) -> bool:
+    """Return whether a ``StatefulDataLoader``'s state includes anything that its dataset saved."""
+    workers = state.get("_snapshot", {}).get("_worker_snapshots", {0: state})
+    for worker in workers.values():
+        fetcher = worker.get("fetcher_state") or {}
+        if worker.get("dataset_state") is not None or fetcher.get("dataset_iter_state") is not None:
+            return True
+    return False
+
+
 def resumes_finished_epoch(loader: Any) -> bool | None:
     """Return whether a ``StatefulDataLoader`` is about to resume from the end of an epoch.
 
