@@ -143,7 +143,8 @@ class Cluster:
             preload = str(self._folder / "only_tasks.so")
             run("cc", "-shared", "-fPIC", "-o", preload, _HERE / "only_tasks.c")
         needed = (sys.base_prefix, sys.prefix, _ROOT, self._folder)
-        folders = sorted({os.path.realpath(folder) for folder in needed})
+        # The environment may refer to its Python through a link, as it does with pyenv's aliases.
+        folders = sorted({sys.base_prefix, *map(os.path.realpath, needed)})
         with (self._folder / "boot.log").open("w") as log:
             return subprocess.Popen(
                 [*_UNSHARE, "bash", _HERE / "boot.sh", _PACKAGES, preload, *folders],
