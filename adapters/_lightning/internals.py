@@ -60,6 +60,11 @@ def signal_connector(trainer: Trainer) -> Any:
     return trainer._signal_connector  # private Lightning API
 
 
+def cluster_environment(trainer: Trainer) -> Any:
+    """Return the Trainer's cluster environment. A single-device strategy doesn't expose it."""
+    return trainer._accelerator_connector.cluster_environment  # private Lightning API
+
+
 def is_composed_handler(handler: object) -> bool:
     """Return whether this is Lightning's composite handler, which calls its ``signal_handlers``."""
     return is_instance(handler, "_HandlersCompose")

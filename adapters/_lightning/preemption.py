@@ -8,6 +8,7 @@ Tuner temporarily removes all callbacks.
 
 from __future__ import annotations
 
+import signal
 import weakref
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -20,11 +21,11 @@ from collectives.errors import ExchangeError
 from . import internals
 from .bases import Callback
 from .callback import install_callback
-from .signals import DeferredSignals
+from .signals import DeferredSignals, block_requeue_signal
 from .trainer_state import is_plain_ddp, make_world
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Collection
 
     from .type_hints import EpochLoop, FitLoop, Strategy, Trainer
 
@@ -32,15 +33,20 @@ if TYPE_CHECKING:
 class Preemption(Callback):
     """Defers SIGTERM and SLURM's requeue signal until all ranks finish the current batch.
 
-    During a multi-rank ``fit``, this callback **replaces the handlers for both signals** and wraps
-    four Lightning methods, including ``register_signal_handlers`` and both training loops'
+    During ``fit``, this callback **replaces the handlers for both signals** and wraps four
+    Lightning methods, including ``register_signal_handlers`` and both training loops'
     ``on_advance_end``. After a SIGTERM, it also disables the SIGCHLD handler.
+
+    If Lightning requeues the job, the callback also **blocks the requeue signal** in the main
+    thread between its checks. Processes that start during ``fit`` inherit the block, so the signal
+    can't kill the DataLoader workers.
 
     Lightning's own handlers communicate wherever the rank happens to be when the signal arrives, so
     they can hang or save a checkpoint in the middle of a step. With this callback, the ranks check
     for signals together after each batch, replacing the broadcast that Lightning runs before each
     batch. If any rank received a signal, every rank runs Lightning's handlers, including any custom
     handlers that Lightning calls. If validation was interrupted, the resumed run repeats it.
+    All of this also applies to a single device.
 
     During validation, the ranks only check for signals if they're known to have the same number of
     batches. A streaming dataset may run out early on one rank, which would then be blocked in one
@@ -48,8 +54,7 @@ class Preemption(Callback):
 
     As in plain Lightning, a run that's stopped by SIGTERM exits with code 0. Unless you use
     :func:`~collectives.global_batch_sampler`, a loader without ``state_dict`` starts from the
-    beginning when you resume, and accumulated gradients are lost. On a single rank, this callback
-    has no effect.
+    beginning when you resume, and accumulated gradients are lost.
 
     If an exchange detects that a rank was lost, the DDP strategy's ``barrier``, ``broadcast`` and
     ``reduce_boolean_decision`` return immediately from then on, so that rank 0 can still save a
@@ -67,19 +72,23 @@ class Preemption(Callback):
     """
 
     signals: DeferredSignals | None = None
+    _blocked: Collection[int] = ()
 
     def __getstate__(self) -> dict[str, Any]:
         """Exclude the handlers, which are only valid in this process."""
         return {**self.__dict__, "signals": None}
 
     def setup(self, trainer: Any, *_: Any, **__: Any) -> None:
-        """Wrap Lightning's methods if this is a multi-rank ``fit``."""
-        if trainer.state.fn == "fit" and make_world(trainer) is not None:
+        """Wrap Lightning's methods and block the requeue signal, if this is a ``fit``."""
+        if trainer.state.fn == "fit" and (trainer.world_size == 1 or make_world(trainer)):
             # If this rank raises an exception, the adapter's callback notifies any ranks that are
             # waiting for it at a sync point.
             install_callback(trainer)
             for target, name, wrapper in _wrappers(trainer):
                 override(target, name, wrapper)
+            # Block it now, since configure_optimizers may call estimated_stepping_batches, which
+            # starts the DataLoader workers.
+            self._blocked = block_requeue_signal(trainer)
 
     def on_train_start(self, *_: Any, **__: Any) -> None:
         """Run the first cross-rank signal check."""
@@ -96,6 +105,12 @@ class Preemption(Callback):
         if self.signals is not None and not trainer.sanity_checking:
             self.signals.start_validation_batch()
 
+    def on_train_end(self, *_: Any, **__: Any) -> None:
+        """Unblock the requeue signal before Lightning removes its handler."""
+        if self._blocked:
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, self._blocked)
+            self._blocked = ()
+
     def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:  # noqa: ARG002
         """If a rank was lost, skip the strategy's collectives so that later hooks don't hang.
 
@@ -110,6 +125,7 @@ class Preemption(Callback):
 
     def teardown(self, trainer: Any, *_: Any, **__: Any) -> None:
         """Unwrap the loops, and handle any signals received since the last sync point."""
+        self.on_train_end()
         for target, name, _wrapper in _wrappers(trainer):
             restore(target, name)
         signals = self.signals

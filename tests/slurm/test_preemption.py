@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from itertools import product
 from typing import Any
 
@@ -30,12 +31,12 @@ PROJECT = """
 from tests.support import preemption
 from tests.support.slurm.model import Model
 
-loader = preemption.loader({samples}, **{options})
+loader = preemption.loader({samples})
 """
 
 
-def write_project(cluster: Cluster, *, interrupt: bool = True, **loader_options: object) -> None:
-    cluster.write("my_project.py", PROJECT.format(samples=RANKS * BATCHES, options=loader_options))
+def write_project(cluster: Cluster, *, interrupt: bool = True) -> None:
+    cluster.write("my_project.py", PROJECT.format(samples=RANKS * BATCHES))
     cluster.write("train_requeue.py", TRAIN)
     if interrupt:
         cluster.write("interrupt", "")
@@ -90,12 +91,59 @@ def test_job_of_submitit_is_requeued(uninterrupted: Any, cluster: Cluster) -> No
     check_resumes(cluster, job, uninterrupted)
 
 
-def test_forked_workers_survive_the_requeue_signal(uninterrupted: Any) -> None:
+STALLING_PROJECT = f"""
+import time
+from itertools import count
+from pathlib import Path
+
+import torch
+
+from tests.support.slurm import model
+
+collated = count(1)
+fetched = count(1)
+
+
+def collate(samples):
+    if next(collated) == {STEPS_BEFORE_SIGNAL}:
+        while Path("pause").exists():
+            time.sleep(0.05)
+    return torch.stack(samples)
+
+
+class Loader(torch.utils.data.DataLoader):
+    def __iter__(self):
+        batches = super().__iter__()
+        for _ in range(len(self)):
+            if next(fetched) == {STEPS_BEFORE_SIGNAL} and Path("pause").exists():
+                print("WAITING")
+            yield next(batches)
+
+
+class Model(model.Model):
+    def wait_for_signals(self, *_):
+        if self.position == (1, 1):
+            self.watch_handlers()  # The requeue signal has already arrived.
+        else:
+            super().wait_for_signals()
+
+
+samples = torch.arange({RANKS * BATCHES})
+loader = Loader(samples, collate_fn=collate, num_workers=1, persistent_workers=True)
+"""
+
+
+def test_workers_survive_the_requeue_signal(uninterrupted: Any) -> None:
+    """The signal reaches the workers and their forkservers while the ranks wait for a batch."""
     with Cluster(signals_children=True) as cluster:
-        write_project(cluster, num_workers=1, multiprocessing_context="fork")
+        write_project(cluster)
+        cluster.write("my_project.py", STALLING_PROJECT)
+        cluster.write("pause", "")
         job = cluster.submit(REQUEUE)
         job.wait_for("WAITING", count=RANKS)
         cluster.run(f"scancel --signal=USR1 {job.number}")
+        time.sleep(2)  # scancel may return before the signal is delivered.
+        (cluster.home / "pause").unlink()
         check_resumes(cluster, job, uninterrupted)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -10,7 +11,7 @@ from typing import Any
 import lightning.pytorch as pl
 import torch
 from torch import Tensor, nn
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, Dataset
 
 from adapters.lightning import LightningAdapter, RankLocalStrategy
 from collectives import Exchange, Ring, rank_local
@@ -118,6 +119,27 @@ def strategy_for(model: nn.Module) -> RankLocalStrategy | str:
 
 def loader(batches: int = BATCHES, **options: Any) -> DataLoader[Tensor]:
     return DataLoader(torch.arange(batches), **options)  # type: ignore[arg-type]
+
+
+class SignalsFromWorker(Dataset[int]):
+    """Sends the requeue signal to a rank, its worker and their forkserver, as SLURM would.
+
+    The worker sends it once, for the first sample that it loads after ``trigger`` is created.
+    """
+
+    def __init__(self, trigger: Path) -> None:
+        self.trigger = trigger
+        self.rank_pid = os.getpid()
+
+    def __len__(self) -> int:
+        return BATCHES
+
+    def __getitem__(self, index: int) -> int:
+        if self.trigger.exists():
+            self.trigger.unlink()
+            for pid in dict.fromkeys([self.rank_pid, os.getppid(), os.getpid()]):
+                os.kill(pid, signal.SIGUSR1)
+        return index
 
 
 def fake_scontrol(folder: Path) -> dict[str, str]:
