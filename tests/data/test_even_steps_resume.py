@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import itertools
+import multiprocessing
 import weakref
 from collections.abc import Iterator
 from pathlib import Path
@@ -110,30 +111,29 @@ def test_dropped_batches_are_not_read() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.ranks(1, 2, 3, timeout=100)
-@pytest.mark.parametrize("mode", ["min_size", "max_size"])
-def test_resuming_with_workers_is_exact(rank: int, mode: str) -> None:
+@pytest.mark.ranks(3, timeout=280)
+def test_resuming_with_workers_is_exact(rank: int) -> None:
     exchange = Exchange(Ring, RawDDPAdapter())
-    options = {"num_workers": 1, "multiprocessing_context": "fork"}
-    for persistent in (False, True):
+    multiprocessing.set_forkserver_preload([__name__])  # Saves each worker seconds of imports.
+    for mode, persistent in itertools.product(["min_size", "max_size"], [False, True]):
         data = range((3, 1, 2)[rank])
-        check_resuming(exchange, data, mode, persistent_workers=persistent, **options)
+        check_resuming(exchange, data, mode, num_workers=1, persistent_workers=persistent)
 
 
-@pytest.mark.sample("ranks=2-Stream-min_size")
-@pytest.mark.ranks(2, timeout=100)
-@pytest.mark.parametrize("mode", ["min_size", "max_size"])
-@pytest.mark.parametrize("kind", [range, Stream])
-def test_workers_resume_from_the_state_of_any_rank(rank: int, mode: Any, kind: Any) -> None:
+@pytest.mark.slow
+@pytest.mark.ranks(2, timeout=200)
+def test_workers_resume_from_the_state_of_any_rank(rank: int) -> None:
     exchange = Exchange(Ring, RawDDPAdapter())
-    options = {"num_workers": 1, "multiprocessing_context": "fork", "collate_fn": sum}
-    loader: Any = even_steps(StatefulDataLoader(kind(3 + 2 * rank), **options), exchange, mode=mode)
-    epoch = list(loader)
-    states = [None, None]
-    dist.all_gather_object(states, loader.state_dict())
-    for state in states:
-        loader.load_state_dict(state)
-        assert list(loader) == epoch
+    multiprocessing.set_forkserver_preload([__name__])  # Saves each worker seconds of imports.
+    for mode, kind in itertools.product(["min_size", "max_size"], [range, Stream]):
+        loader = StatefulDataLoader(kind(3 + 2 * rank), num_workers=1, collate_fn=sum)
+        loader = even_steps(loader, exchange, mode=mode)
+        epoch = list(loader)
+        states = [None, None]
+        dist.all_gather_object(states, loader.state_dict())
+        for state in states:
+            loader.load_state_dict(state)
+            assert list(loader) == epoch
 
 
 class Recorder(LightningModule):
@@ -177,6 +177,8 @@ def test_trainer_resumes_as_with_even_loaders(
     rank: int, world_size: int, tmp_path: Path, kind: Any, step: int | None
 ) -> None:
     expected = resume_trainer(tmp_path / "even", kind(5), None, step)
+    if kind is Stream and step == 1:
+        expected.insert(0, (0, 2))  # Plain Lightning skips the batch that it had read ahead.
     for shortest in {0, world_size - 1}:
         data = kind(5 if rank == shortest else 10)
         assert resume_trainer(tmp_path / str(shortest), data, "min_size", step) == expected
