@@ -59,6 +59,27 @@ def test_readme_torchrun(start: Start) -> None:
     assert biases[0] == biases[1] != []
 
 
+def with_workers(name: str) -> str:
+    """Return a README script that gets its batch from a loader with a default worker."""
+    code = script("README.md", name)
+    loader = "torch.utils.data.DataLoader(torch.randn(8, 8), batch_size=8, num_workers=1)"
+    batch = "torch.randn(8, 8, device=ring.device)"
+    assert batch in code
+    return code.replace(batch, f"next(iter({loader}))")
+
+
+@pytest.mark.slow
+def test_readme_fabric_with_workers(start: Start) -> None:
+    """Default workers import the script again, so it needs a main guard."""
+    start(with_workers("train_fabric.py")).finish()
+
+
+@pytest.mark.slow
+def test_readme_torchrun_with_workers(start: Start) -> None:
+    for process in start_two_ranks(start, with_workers("train_torchrun.py")):
+        process.finish()
+
+
 @slow_on_linux
 def test_global_batch(start: Start) -> None:
     for process in start_two_ranks(start, script("docs/howto/functional.md", "global_batch.py")):

@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.slurm, pytest.mark.timeout(600)]
 LIGHTNING = script("README.md", "train_lightning.py")
 FABRIC = script("README.md", "train_fabric.py")
 RAW = script("README.md", "train_torchrun.py")
-PRINT_SIZE = '    print(f"SIZE {ring.size}.")\n'  # This line extends the block of RAW.
+PRINT_SIZE = '        print(f"SIZE {ring.size}.")\n'  # This line extends the block of RAW.
 FINISHED = "`max_epochs=1` reached"
 GATHER = """
 import torch
