@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import math
+import multiprocessing
 from collections.abc import Iterator
 from dataclasses import dataclass
 from importlib import import_module
@@ -634,8 +635,6 @@ def make_loader(loop: Loop, exchange: Exchange) -> Any:
         sampler=samplers[loop.sampler],
         num_workers=loop.workers,
         persistent_workers=loop.is_persistent and loop.workers > 0,
-        # From Python 3.14, each worker would otherwise spend seconds importing torch.
-        multiprocessing_context="fork" if loop.workers else None,
     )
 
 
@@ -667,6 +666,7 @@ def run_loop(loop: Loop, exchange: Exchange) -> Iterator[bool]:
 @pytest.mark.slow
 @pytest.mark.ranks(1, 2, 3, timeout=280)
 def test_any_loop_is_exact_or_rejected() -> None:
+    multiprocessing.set_forkserver_preload([__name__])  # Saves each worker seconds of imports.
     loops: list[Loop] = []
 
     # The ranks must run the same loops, so all are drawn first, and none is shrunk.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import multiprocessing
 import random
 from typing import Any
 
@@ -150,14 +151,7 @@ class Augmented(LightningModule):
         data = RandomCrops()
         sampler = distributed_sampler(data, self.exchange, replicate=1)
         generator = torch.Generator().manual_seed(sampler.rank) if self.has_generator else None
-        return DataLoader(
-            data,
-            sampler=sampler,
-            num_workers=self.num_workers,
-            generator=generator,
-            # From Python 3.14, each worker would otherwise spend seconds importing torch.
-            multiprocessing_context="fork" if self.num_workers else None,
-        )
+        return DataLoader(data, sampler=sampler, num_workers=self.num_workers, generator=generator)
 
     def training_step(self, batch: torch.Tensor) -> torch.Tensor:
         check_same_sample([batch], self.exchange, [1], "shard")
@@ -172,8 +166,9 @@ class Augmented(LightningModule):
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::UserWarning")  # Lightning advises on workers.
-@pytest.mark.ranks(2, 3, 4, timeout=60)
+@pytest.mark.ranks(2, 3, 4, timeout=200)
 def test_fixes_for_different_random_crops_work(world_size: int) -> None:
+    multiprocessing.set_forkserver_preload([__name__])  # Saves each worker seconds of imports.
     mesh = Mesh((2, 2) if world_size == 4 else (1, world_size))
     seed_everything(0)
     make_trainer(world_size, max_epochs=2).fit(Augmented(mesh, 0, generator=False))
