@@ -68,6 +68,7 @@ from ._data.batch_sampler import global_batch_sampler
 from ._data.even_steps import even_steps
 from ._data.gather_samples import gather_samples
 from ._data.sampler import distributed_sampler
+from ._data.seeding import SeededDataset
 from ._operations.p2p import Received
 from ._operations.pytrees.pending import Pending
 from ._rank_local.checkpoint_file import read_checkpoint
@@ -89,6 +90,7 @@ __all__ = [
     "Received",
     "Ring",
     "Schedule",
+    "SeededDataset",
     "Tracker",
     "distributed_sampler",
     "errors",

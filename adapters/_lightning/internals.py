@@ -29,6 +29,22 @@ def forget_training_loaders(trainer: Trainer) -> None:
     trainer.fit_loop._combined_loader = None  # private Lightning API
 
 
+def restart_training_loaders(trainer: Trainer) -> None:
+    """Make the fit loop measure and start its loaders again.
+
+    We don't call ``train_dataloader``, which may not return the same data twice.
+    """
+    loop = trainer.fit_loop
+    source = loop._data_source  # private Lightning API
+    saved = source.instance, loop._last_train_dl_reload_epoch  # private Lightning API
+    source.instance = loop._combined_loader  # private Lightning API
+    forget_training_loaders(trainer)
+    try:
+        loop.setup_data()
+    finally:
+        source.instance, loop._last_train_dl_reload_epoch = saved  # private Lightning API
+
+
 def validates_now(loop: EpochLoop) -> bool:
     """Return whether the training epoch loop will run validation after the current batch."""
     fetcher = loop.trainer.fit_loop._data_fetcher  # private Lightning API

@@ -37,7 +37,7 @@ class Preemption(Callback):
     Lightning methods, including ``register_signal_handlers`` and both training loops'
     ``on_advance_end``. After a SIGTERM, it also disables the SIGCHLD handler.
 
-    If Lightning requeues the job, the callback also **blocks the requeue signal** in the main
+    If ``auto_requeue`` is on, the callback also **blocks the requeue signal** in the main
     thread between its checks. Processes that start during ``fit`` inherit the block, so the signal
     can't kill the DataLoader workers.
 

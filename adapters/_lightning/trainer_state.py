@@ -116,6 +116,12 @@ def flatten_loaders(loaders: object) -> list[object]:
     return leaves
 
 
+def index_sampler(loader: object) -> Any:
+    """Return the sampler that yields the indices for a loader's batches, if it shows one."""
+    sampler = getattr(loader, "batch_sampler", None)
+    return getattr(loader, "sampler", None) if sampler is None else sampler
+
+
 def is_plain_loader(loader: Any) -> bool:
     """Return whether a loader only uses standard samplers, so its ``len()`` is exact.
 
@@ -123,7 +129,7 @@ def is_plain_loader(loader: Any) -> bool:
     """
     if not iterates_like(loader, DataLoader):
         return False
-    sampler = loader.sampler if loader.batch_sampler is None else loader.batch_sampler
+    sampler = index_sampler(loader)
     if isinstance(sampler, GlobalBatchSampler):
         return True
     if type(sampler) is BatchSampler:

@@ -2,9 +2,15 @@
 
 ``sampler``         gives the same samples to the ranks that shard them (``distributed_sampler``)
 ``batch_sampler``   yields the same global batches on any number of ranks (``global_batch_sampler``)
-``permutation``     shuffles a dataset's indices without storing them, for ``batch_sampler``
+``seeding``         gives each sample the same random numbers on any rank (``SeededDataset``)
 ``even_steps``      makes every rank run the same number of steps (``even_steps``)
 ``gather_samples``  collects one row per sample from all ranks, in order (``gather_samples``)
+
+These modules support ``batch_sampler``:
+
+``order``           tracks the epoch, and runs a user's sampler under seeded generators
+``epoch``           cuts an epoch into global batches, and slices them for a rank
+``permutation``     shuffles a dataset's indices without storing them
 
 The remaining modules support ``gather_samples``:
 

@@ -71,8 +71,8 @@ def find_indices(
             problem = "the sampler shuffles, and its epoch may have changed since the pass began"
             raise SampleError(problem, f"Use shuffle=False for evaluation, or {PASS_IDS_HINT}.")
 
-    if isinstance(sampler, GlobalBatchSampler):
-        sampler = sampler._batches(sampler.sampler.latest_epoch)  # Don't start a new epoch.
+    if isinstance(sampler, GlobalBatchSampler):  # Don't start a new epoch.
+        sampler = sampler._batches(sampler.find_epoch(sampler.sampler.latest_epoch))
     steps = [_to_indices(keys) for keys in sampler]
     _check_nothing_dropped(outputs, len(steps), loader)
     _check_count(outputs, len(steps[:scheduled]))
@@ -128,7 +128,7 @@ def _find_sampler(loader: Any) -> Any:
 def _check_sampler(sampler: Any) -> DistributedSampler[Any] | None:
     """Check that a sampler's order is reproducible. Return its ``DistributedSampler``, if any."""
     name = type(sampler).__name__
-    if isinstance(sampler, GlobalBatchSampler):
+    if isinstance(sampler, GlobalBatchSampler) and not sampler.sampler.is_sampler:
         return _as_distributed_sampler(sampler)
     if iterates_like(sampler, BatchSampler):
         return _check_sampler(sampler.sampler)
@@ -147,9 +147,8 @@ def _check_sampler(sampler: Any) -> DistributedSampler[Any] | None:
 def _as_distributed_sampler(sampler: GlobalBatchSampler) -> DistributedSampler[Any]:
     """Return a sampler with the same options as ``sampler``, for comparing them across ranks."""
     order = sampler.sampler
-    dataset: Any = order.dataset
     options = ReplicatedSampler[Any](
-        dataset, sampler.num_replicas, sampler.rank, order.shuffle, order.seed
+        order.dataset, sampler.num_replicas, sampler.rank, order.shuffle, order.seed
     )
     options.set_epoch(order.latest_epoch)
     return options

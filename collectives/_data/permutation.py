@@ -47,8 +47,9 @@ class Permutation:
         return indices.reshape(positions.shape)
 
     def _scramble(self, numbers: Indices) -> Indices:
-        high, low = np.divmod(numbers, 2**self._low_bits)
+        high = numbers >> self._low_bits
+        low = numbers & (2**self._low_bits - 1)
         for low_table, high_table in zip(self._low_tables, self._high_tables, strict=True):
-            low ^= low_table[high]
-            high ^= high_table[low]
+            low ^= low_table.take(high)
+            high ^= high_table.take(low)
         return high << self._low_bits | low  # type: ignore[no-any-return]

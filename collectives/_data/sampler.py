@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 
 import torch.distributed as dist
-from torch.utils.data import Dataset, DistributedSampler
+from torch.utils.data import Dataset, DistributedSampler, Sampler
 
 from .._protocol.plan import find_axis
 from .._utils.call_site import find_call_site
@@ -54,7 +54,8 @@ def distributed_sampler[T](
     Ranks that share a sample must also apply the same random augmentations. To seed a
     ``DataLoader``'s workers per data-parallel replica, pass it
     ``generator=torch.Generator().manual_seed(sampler.rank)``. Don't use Lightning's
-    ``seed_everything(workers=True)``, which seeds them by global rank.
+    ``seed_everything(workers=True)``, which seeds them by global rank. With
+    :func:`global_batch_sampler`, :class:`SeededDataset` takes care of this.
 
     Args:
         dataset: A map-style dataset.
@@ -70,8 +71,8 @@ def distributed_sampler[T](
             the data-parallel replicas. By default, some samples are repeated instead.
 
     Raises:
-        ArgumentError: If ``replicate`` is missing, the dataset isn't map-style, or ``exchange``
-            only covers a subgroup.
+        ArgumentError: If ``replicate`` is missing, the dataset is a sampler or isn't map-style, or
+            ``exchange`` only covers a subgroup.
         TopologyError: If the topology doesn't have the given axis.
 
     Example:
@@ -82,6 +83,14 @@ def distributed_sampler[T](
         [[0, 2], [0, 2], [1, 3], [1, 3]]
     """
     check_whole_job(exchange, "distributed_sampler")
+    if is_sampler(dataset):
+        raise rank_error(
+            exchange,
+            "distributed_sampler",
+            f"expected a dataset, got {type(dataset).__name__}, whose order would be ignored",
+            "Pass a sampler to global_batch_sampler instead, with the batch size summed over all"
+            " ranks, and give the result to the DataLoader as batch_sampler=.",
+        )
     if not hasattr(dataset, "__len__"):
         raise rank_error(
             exchange,
@@ -105,6 +114,12 @@ def distributed_sampler[T](
     return sampler
 
 
+def is_sampler(source: object) -> bool:
+    """Return whether an object yields indices. A sampler doesn't have to subclass ``Sampler``."""
+    is_indexable = hasattr(source, "__getitem__")
+    return isinstance(source, Sampler) or (isinstance(source, Iterable) and not is_indexable)
+
+
 def register_sampler(sampler: object, exchange: Exchange, replicas: Group) -> tuple[int, ...]:
     """Let operations check a sampler, and return the ranks that get this rank's samples."""
     endpoint = exchange._endpoint
@@ -126,9 +141,9 @@ def check_whole_job(exchange: Exchange, operation: str) -> None:
             f"expected an Exchange over all {dist.get_world_size()} ranks, got one over"
             f" {exchange.size}, so it's unclear whether the other ranks need the same samples or"
             " different ones",
-            "Pass an Exchange over all ranks, e.g. Exchange.from_device_mesh(mesh) with the full"
-            " mesh, and set replicate= to the axes whose ranks share a sample, or to () if none"
-            " do.",
+            "Pass an Exchange whose Mesh covers all ranks, e.g. by giving its adapter"
+            " group=torch.distributed.group.WORLD, and set replicate= to the axes whose ranks share"
+            " a sample, or to () if none do.",
         )
 
 

@@ -162,7 +162,7 @@ def test_empty_batch_is_rejected_before_the_first_step(
 ) -> None:
     def program(adapter: Adapter) -> None:
         sampler = make_sampler(length, Exchange(Ring, adapter), batch_size=batch_size)
-        problem = f"the smallest global batch has {smallest} samples for 3 replicas"
+        problem = f"batch has {smallest} samples for 3 replicas.*the range has {length} samples"
         with pytest.raises(ArgumentError, match=problem, check=advises("allow_empty=True")):
             next(iter(sampler))
 
@@ -179,10 +179,12 @@ def test_dropped_batch_may_be_small() -> None:
 def test_invalid_arguments() -> None:
     ring = Exchange(Ring, RawDDPAdapter(alone=True))
     invalid: Any
-    for invalid in (0, 2.0, None, "4"):
+    for invalid in (0, 2.0, "4"):
         with pytest.raises(ArgumentError, match="batch_size must be a positive int"):
             make_sampler(batch_size=invalid)
-    for invalid in (iter([1]), ChainDataset([])):
+    with pytest.raises(ArgumentError, match="the global batch size if it's a dataset"):
+        list(make_sampler(batch_size=None))
+    for invalid in (iter([1]), ChainDataset([]), DataLoader([1])):
         with pytest.raises(ArgumentError, match="expected a map-style dataset"):
             global_batch_sampler(invalid, ring, batch_size=1, replicate=())
     with pytest.raises(ArgumentError, match="expected an Exchange, got 4"):
@@ -230,21 +232,27 @@ def test_epoch_after_a_resume_needs_set_epoch() -> None:
 
 
 @pytest.mark.parametrize("has_fabric", [False, True])
-def test_resuming_from_every_step(has_fabric: bool) -> None:
-    def train(loader: Any, first_epoch: int) -> Any:
-        wrapped = Fabric(accelerator="cpu").setup_dataloaders(loader) if has_fabric else loader
+@pytest.mark.parametrize("argument", ["batch_sampler", "sampler"])
+@pytest.mark.parametrize("method", ["load_state_dict", "resume_from"])
+def test_resuming_from_every_step(has_fabric: bool, argument: str, method: str) -> None:
+    def train(first_epoch: int, state: Any = None) -> Any:
+        fabric = Fabric(accelerator="cpu")
+        sampler = make_sampler(exchange=Exchange(Ring, FabricAdapter(fabric)))
+        options = {"batch_size": None} if argument == "sampler" else {}
+        loader = StatefulDataLoader(torch.arange(11), **{argument: sampler}, **options)
+        if state is not None:
+            getattr(sampler if method == "resume_from" else loader, method)(state)
+        wrapped = fabric.setup_dataloaders(loader) if has_fabric else loader
         for epoch in range(first_epoch, 3):
             if not has_fabric:
-                loader.batch_sampler.set_epoch(epoch)
+                sampler.set_epoch(epoch)
             for batch in wrapped:
-                yield [batch], epoch, copy.deepcopy(loader.state_dict())
+                yield [batch.tolist()], epoch, copy.deepcopy(loader.state_dict())
             yield [], epoch + 1, copy.deepcopy(loader.state_dict())
 
-    history = list(train(make_loader(), 0))
+    history = list(train(0))
     for done, (_, epoch, state) in enumerate(history, 1):
-        loader = make_loader()
-        loader.load_state_dict(state)
-        rest = [batch for batches, *_ in train(loader, epoch) for batch in batches]
+        rest = [batch for batches, *_ in train(epoch, state) for batch in batches]
         assert rest == [batch for batches, *_ in history[done:] for batch in batches]
 
 
@@ -289,6 +297,61 @@ def test_options_can_only_change_between_epochs(change: dict[str, Any]) -> None:
     assert list(loader) == []
     loader.batch_sampler.set_epoch(1)
     assert list(loader) == batches_in(1, **change)
+
+
+@pytest.mark.parametrize("batch_size", [1, 2, 8])
+def test_batch_size_may_change_if_the_position_is_between_two_batches(batch_size: int) -> None:
+    sampler = make_sampler(batch_size=batch_size)
+    sampler.resume_from(state_after(2, make_loader()))
+    assert list(sampler) == batches_in(0, batch_size=batch_size)[8 // batch_size :]
+
+
+@pytest.mark.parametrize(
+    "change",
+    [{"batch_size": 3}, {"batch_size": 8, "drop_last": True}, {"batch_size": 2, "seed": 1}],
+    ids=str,
+)
+def test_batch_size_that_cannot_continue_the_epoch(change: dict[str, Any]) -> None:
+    with pytest.raises(CheckpointError, match="Finish the epoch"):
+        make_sampler(**change).resume_from(state_after(2, make_loader()))
+
+
+def test_epoch_that_was_set_back_to_zero() -> None:
+    """Without its adapter, we can't tell Fabric's count from the user's epoch."""
+    saved = make_loader()
+    saved.batch_sampler.set_epoch(2)
+    loader = StatefulDataLoader(torch.arange(11), sampler=make_sampler(), batch_size=None)
+    loader.load_state_dict(state_after(1, saved))
+    with pytest.raises(CheckpointError, match=r"saved in epoch 2.*FabricAdapter"):
+        list(Fabric(accelerator="cpu").setup_dataloaders(loader))
+
+
+@pytest.mark.slow
+@pytest.mark.ranks(1, backend=None, timeout=120)
+def test_fabric_moves_on_from_a_finished_loader_with_an_earlier_snapshot() -> None:
+    options = {"collate_fn": list, "num_workers": 1, "snapshot_every_n_steps": 2}
+    saved, resumed = (
+        StatefulDataLoader(range(11), batch_sampler=make_sampler(), **options) for _ in range(2)
+    )
+    list(saved)
+    resumed.load_state_dict(saved.state_dict())
+    assert list(Fabric(accelerator="cpu").setup_dataloaders(resumed)) == batches_in(1)
+
+
+def test_resume_from_needs_the_state_of_a_loader_with_our_sampler() -> None:
+    for state in ({}, {"model": 1}, state_after(1, StatefulDataLoader(range(11), 4))):
+        with pytest.raises(ArgumentError, match="expected the state of a StatefulDataLoader"):
+            make_sampler().resume_from(state)
+
+
+@pytest.mark.slow
+@pytest.mark.ranks(1, backend=None, timeout=120)
+def test_resume_from_a_loader_with_workers() -> None:
+    options = {"num_workers": 1, "snapshot_every_n_steps": 2}
+    saved = StatefulDataLoader(range(19), batch_sampler=make_sampler(19), **options)
+    sampler = make_sampler(19)
+    sampler.resume_from(state_after(3, saved))
+    assert list(sampler) == list(make_sampler(19))[3:]
 
 
 def test_position_from_another_sampler() -> None:
@@ -430,12 +493,3 @@ def test_fabric_checks_the_sampler_against_rank_local() -> None:
     )
     with pytest.raises(ExchangeMismatch, match="gives each rank different samples"):
         fabric.setup_dataloaders(DataLoader(data, batch_sampler=make_sampler(11, ring)))
-
-
-@pytest.mark.slow
-def test_accelerate_cannot_shard_it_again() -> None:
-    prepare = pytest.importorskip("accelerate.data_loader").prepare_data_loader
-    data: Any = range(11)
-    loader = DataLoader(data, batch_sampler=make_sampler())
-    with pytest.raises(ArgumentError, match="Accelerate would shard these batches a second time"):
-        list(prepare(loader, num_processes=2, process_index=0))

@@ -103,6 +103,18 @@ def state_of_rank_0(kind: Any) -> Any:
     return state_after_one_batch(make_loader(exchange, kind(0)))
 
 
+@pytest.mark.slow
+@pytest.mark.ranks(2, timeout=120)
+def test_new_workers_dont_need_the_state_of_a_finished_epoch(rank: int) -> None:
+    multiprocessing.set_forkserver_preload([__name__])
+    loader = make_loader(Exchange(Ring, RawDDPAdapter()), Stream(rank), num_workers=1)
+    assert list(loader) == items(rank)
+    states = [loader.state_dict()]
+    torch.distributed.broadcast_object_list(states)
+    loader.load_state_dict(*states)
+    assert list(loader) == items(rank)
+
+
 def test_all_ranks_reject_the_state_of_another_rank() -> None:
     state = state_of_rank_0(Stream)
 
@@ -218,6 +230,12 @@ class IteratorRecorder(Recorder):
         return super().training_step(next(dataloader_iter)[0])
 
 
+class WithWarmup(Recorder):
+    def configure_optimizers(self) -> torch.optim.Optimizer:
+        _ = self.trainer.estimated_stepping_batches  # Starts the loader before its state is loaded.
+        return super().configure_optimizers()
+
+
 def fit(
     directory: Path,
     stream: Any,
@@ -260,6 +278,7 @@ def test_trainer_rejects_a_checkpoint_with_only_one_state(
         pytest.param(SizedStream, {}, id="sized"),
         pytest.param(Stream, {"limit_train_batches": 4}, id="limited"),
         pytest.param(Stream, {"kind": IteratorRecorder}, id="dataloader_iter"),
+        pytest.param(Stream, {"kind": WithWarmup}, id="started early"),
         pytest.param(StatelessStream, {"rank_local": False}, id="stateless"),
     ],
 )

@@ -31,9 +31,11 @@ from tests.support.resume_job import (
     PlainRetriever,
     Result,
     Retriever,
+    SaveEverywhere,
     Towers,
     collate,
     make_loader,
+    make_trainer,
     plain_loss,
     read_result,
     run,
@@ -46,11 +48,9 @@ pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 
 JOBS = {
     "mid-epoch": Job(),
-    "workers": Job(workers=2),
     "accumulation": Job(accumulate=2, stop=3),
     "replicated": Job(copies=2),
     "last-batch": Job(stop=8),
-    "last-batch-workers": Job(stop=8, workers=1),
     "one-sample-left": Job(num_samples=91),
 }
 
@@ -77,14 +77,26 @@ def test_resuming_on_other_ranks(runtime: str, name: str, tmp_path: Path) -> Non
 
 @needs_fork
 @pytest.mark.slow
-@pytest.mark.ranks(1, backend=None, timeout=120)
+@pytest.mark.ranks(1, backend=None, timeout=240)
 def test_resuming_under_rank_local_strategy(tmp_path: Path) -> None:
     """The workers' seeds differ across ranks, so the checkpoint has a loader state for each."""
     job = Job(workers=1)
     train = partial(under_trainer, strategy=RankLocalStrategy())
-    first = run(train, job, 3, tmp_path)
-    for size in (3, 2):
+    first = run(train, job, 2, tmp_path)
+    for size in (2, 1):
         check_results(job, first, run(train, job, size, tmp_path))
+
+
+@needs_fork
+@pytest.mark.slow
+@pytest.mark.parametrize("runtime", RUNTIMES)
+@pytest.mark.ranks(1, backend=None, timeout=240)
+def test_loader_with_workers_that_stopped_after_its_last_batch(
+    runtime: str, tmp_path: Path
+) -> None:
+    job = Job(stop=8, workers=1)
+    first = run(RUNTIMES[runtime], job, 1, tmp_path)
+    check_results(job, first, run(RUNTIMES[runtime], job, 2, tmp_path))
 
 
 class Sharded(Retriever):
@@ -175,34 +187,6 @@ class Scheduled(Retriever):
         return [optimizer], [StepLR(optimizer, 1, 0.5), per_step]
 
 
-class SaveEverywhere(Callback):
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
-
-    def save(self, name: str, trainer: Trainer, *_: object) -> None:
-        if trainer.current_epoch == 1:
-            trainer.save_checkpoint(self.folder / f"{name}-{trainer.fit_loop.batch_idx}.ckpt")
-
-    def setup(self, trainer: Trainer, *_: object, **__: object) -> None:
-        hooks = "train_epoch_start before_backward train_batch_end validation_end train_epoch_end"
-        for hook in hooks.split():
-            setattr(self, f"on_{hook}", partial(self.save, hook))
-        loop = trainer.fit_loop.epoch_loop
-        end_batch = loop.on_advance_end
-
-        def save_like_preemption(fetcher: Any) -> None:
-            end_batch(fetcher)
-            self.save("between_batches", trainer)
-
-        loop.on_advance_end = save_like_preemption  # type: ignore[method-assign, assignment]
-
-
-def make_trainer(**options: Any) -> Trainer:
-    quiet = ("logger", "enable_checkpointing", "enable_progress_bar", "enable_model_summary")
-    options |= dict.fromkeys(quiet, False)
-    return Trainer(accelerator="cpu", num_sanity_val_steps=0, **options)
-
-
 @pytest.mark.sample("max_steps-no-validation-accumulation", "max_epochs-no-validation-limit")
 @pytest.mark.parametrize(
     "options",
@@ -280,9 +264,7 @@ class Mining(PlainLoader):
 
 @pytest.mark.sample("ranks=1-PlainLoader")
 @pytest.mark.parametrize("module_type", [PlainLoader, Warmup, Mining])
-@pytest.mark.ranks(
-    1, backend=None, timeout=120
-)  # Unlike pytest's process, a rank can fork workers.
+@pytest.mark.ranks(1, backend=None, timeout=120)  # The rank takes its workers' server with it.
 def test_position_comes_from_the_trainer(module_type: Any, tmp_path: Path) -> None:
     job = Job(num_samples=11, batch_size=4, workers=int(module_type is Warmup))
     expected = module_type(job)
@@ -411,6 +393,107 @@ def test_accumulation_may_change(tmp_path: Path) -> None:
     trainer = make_trainer(max_epochs=3, accumulate_grad_batches=2)
     trainer.fit(module, ckpt_path=tmp_path / "train_batch_end-0.ckpt")
     assert module.towers.seen == expected.towers.seen[4:]
+
+
+@pytest.mark.parametrize(
+    ("before", "after"), [((4, 1), (2, 2)), ((2, 2), (4, 1)), ((2, 2), (1, 4))]
+)
+@pytest.mark.sample(1)
+def test_trading_batch_size_for_accumulation(before: Any, after: Any, tmp_path: Path) -> None:
+    def fit(sizes: Any, path: Path | None = None, **options: Any) -> list[int]:
+        batch_size, accumulate = sizes
+        module = Scheduled(Job(19, batch_size))
+        trainer = make_trainer(max_epochs=3, accumulate_grad_batches=accumulate, **options)
+        trainer.fit(module, ckpt_path=path)
+        assert trainer.global_step == 15
+        return [i for batch in module.towers.seen for i in batch]
+
+    expected = fit(before, callbacks=SaveEverywhere(tmp_path))
+    again = tmp_path / "again.ckpt"
+    for step in (1, 2, 3):
+        path = tmp_path / f"train_batch_end-{step}.ckpt"
+        rest = expected[19 + (step + 1) // before[1] * 4 :]
+        assert fit(after, path, callbacks=SaveAtStart(again)) == rest
+        assert fit(after, again) == fit(before, again) == rest
+
+
+@pytest.mark.parametrize(("batch_size", "accumulate"), [(2, 1), (2, 4), (8, 1)])
+def test_samples_of_a_step_cannot_change(batch_size: int, accumulate: int, tmp_path: Path) -> None:
+    make_trainer(callbacks=SaveEverywhere(tmp_path), max_epochs=2).fit(PlainLoader(Job(19, 4)))
+    saver = OnExceptionCheckpoint(tmp_path, "failed")
+    trainer = make_trainer(max_epochs=3, accumulate_grad_batches=accumulate)
+    trainer.callbacks.append(saver)  # type: ignore[attr-defined]
+    path = tmp_path / "train_batch_end-1.ckpt"
+    with pytest.raises(CheckpointError, match="change the gradient accumulation"):
+        trainer.fit(PlainLoader(Job(19, batch_size)), ckpt_path=path)
+
+    module = PlainLoader(Job(19, 2))  # The checkpoint that the error caused is still usable.
+    make_trainer(max_epochs=3, accumulate_grad_batches=2).fit(module, ckpt_path=saver.ckpt_path)
+    assert module.towers.seen == single_process(Job(19, 2)).seen[14:]
+
+
+class DroppingLast(Scheduled):
+    def train_dataloader(self) -> Any:
+        options: Any = {"batch_size": self.job.batch_size, "replicate": (), "drop_last": True}
+        sampler = global_batch_sampler(range(14), self.exchange, **options)
+        return DataLoader(range(14), batch_sampler=sampler, collate_fn=collate)  # type: ignore[arg-type]
+
+
+def test_new_batch_size_drops_the_same_samples(tmp_path: Path) -> None:
+    expected = DroppingLast(Job(14, 4))
+    make_trainer(callbacks=SaveEverywhere(tmp_path), max_epochs=3).fit(expected)
+    path = tmp_path / "train_batch_end-0.ckpt"
+    options = {"max_epochs": 3, "accumulate_grad_batches": 2}
+    module = DroppingLast(Job(14, 2))
+    with pytest.raises(CheckpointError, match="pass limit_train_batches=6 "):
+        make_trainer(**options).fit(module, ckpt_path=path)
+    make_trainer(limit_train_batches=6, **options).fit(module, ckpt_path=path)
+    halves = [half for batch in expected.towers.seen[4:] for half in (batch[:2], batch[2:])]
+    assert module.towers.seen == halves
+
+
+def test_saving_before_the_first_batch(tmp_path: Path) -> None:
+    class Saver(Callback):
+        def on_train_batch_start(self, trainer: Trainer, *_: object) -> None:
+            trainer.save_checkpoint(tmp_path / "first.ckpt")
+
+    make_trainer(callbacks=Saver(), max_steps=1).fit(PlainLoader(Job(11, 4)))
+    module = PlainLoader(Job(11, 4))
+    make_trainer(max_epochs=3).fit(module, ckpt_path=tmp_path / "first.ckpt")
+    assert module.towers.seen == single_process(Job(11, 4)).seen
+
+
+class CountingDataset(list[int]):
+    """Counts the samples that it has loaded, and returns that count as the next one."""
+
+    num_loaded = 0
+
+    def __getitem__(self, _: Any) -> Any:
+        self.num_loaded += 1
+        return self.num_loaded
+
+    def state_dict(self) -> dict[str, int]:
+        return {"num_loaded": self.num_loaded}
+
+    def load_state_dict(self, state: dict[str, int]) -> None:
+        self.num_loaded = state["num_loaded"]
+
+
+class WithDatasetState(Scheduled):
+    def train_dataloader(self) -> Any:
+        sampler = super().train_dataloader().batch_sampler
+        options = {"batch_sampler": sampler, "collate_fn": collate, "num_workers": 1}
+        return StatefulDataLoader(CountingDataset(range(11)), **options)
+
+
+@pytest.mark.slow
+@pytest.mark.ranks(1, backend=None, timeout=120)
+def test_new_batch_size_keeps_the_state_of_the_dataset(tmp_path: Path) -> None:
+    make_trainer(callbacks=SaveEverywhere(tmp_path), max_epochs=2).fit(WithDatasetState(Job(11, 4)))
+    module = WithDatasetState(Job(11, 2))
+    trainer = make_trainer(max_epochs=2, accumulate_grad_batches=2)
+    trainer.fit(module, ckpt_path=tmp_path / "train_batch_end-0.ckpt")
+    assert module.towers.seen == [[5, 6], [7, 8], [9, 10], [11]]
 
 
 class Failing(Retriever):

@@ -83,7 +83,7 @@ def test_sampler_rejects_a_subgroup_and_its_fixes_work(rank: int, world_size: in
         Exchange.from_device_mesh(mesh["cp"]),
         Exchange(Ring, RawDDPAdapter(mesh.get_group("cp"))),
     ):
-        with pytest.raises(ArgumentError, match=r"over all \d ranks.*from_device_mesh"):
+        with pytest.raises(ArgumentError, match=r"over all \d ranks.*group=.*WORLD"):
             distributed_sampler(range(6), exchange)
         if exchange.size > 1:
             with pytest.raises(ExchangeMismatch, check=advises("an Exchange over all ranks")):
@@ -91,8 +91,10 @@ def test_sampler_rejects_a_subgroup_and_its_fixes_work(rank: int, world_size: in
 
     data: Any = range(6)
     expected = list(data[rank // mesh["cp"].size() :: replicas])
-    whole = Exchange.from_device_mesh(mesh)
-    assert list(distributed_sampler(data, whole, replicate="cp", shuffle=False)) == expected
+    adapter = RawDDPAdapter(group=torch.distributed.group.WORLD)
+    as_hinted = Exchange(Mesh(mesh.shape, axes=("dp", "cp")), adapter)
+    for whole in (as_hinted, Exchange.from_device_mesh(mesh)):
+        assert list(distributed_sampler(data, whole, replicate="cp", shuffle=False)) == expected
     replica = mesh["dp"].get_local_rank()
     assert list(DistributedSampler(data, replicas, replica, shuffle=False)) == expected
 

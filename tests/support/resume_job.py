@@ -11,12 +11,13 @@ import sys
 import traceback
 import warnings
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
-from lightning.pytorch import LightningModule
+from lightning.pytorch import Callback, LightningModule, Trainer
 from lightning.pytorch.callbacks import ModelCheckpoint
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
@@ -92,14 +93,10 @@ def make_loader(job: Job, exchange: Exchange) -> Any:
     sampler = global_batch_sampler(
         ids, exchange, batch_size=job.batch_size, replicate="copies", allow_empty=True
     )
-    return StatefulDataLoader(
-        ids,
-        batch_sampler=sampler,
-        collate_fn=collate,
-        num_workers=job.workers,
-        # With the default start method, each worker would spend seconds importing torch.
-        multiprocessing_context="fork" if job.workers else None,
-    )
+    # Python would preload a user's script. Otherwise, each worker spends seconds on its imports.
+    multiprocessing.set_forkserver_preload([__name__])
+    options = {"collate_fn": collate, "num_workers": job.workers}
+    return StatefulDataLoader(ids, batch_sampler=sampler, **options)
 
 
 def single_process(job: Job) -> Towers:
@@ -239,6 +236,37 @@ def under_ddp(job: Job, path: Path) -> Towers:
 
 
 RUNTIMES = {"Trainer": under_trainer, "Fabric": under_fabric, "DDP": under_ddp}
+
+
+# ---- a Trainer in a single process ---------------------------------------------------------------
+
+
+class SaveEverywhere(Callback):
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+
+    def save(self, name: str, trainer: Trainer, *_: object) -> None:
+        if trainer.current_epoch == 1:
+            trainer.save_checkpoint(self.folder / f"{name}-{trainer.fit_loop.batch_idx}.ckpt")
+
+    def setup(self, trainer: Trainer, *_: object, **__: object) -> None:
+        hooks = "train_epoch_start before_backward train_batch_end validation_end train_epoch_end"
+        for hook in hooks.split():
+            setattr(self, f"on_{hook}", partial(self.save, hook))
+        loop = trainer.fit_loop.epoch_loop
+        end_batch = loop.on_advance_end
+
+        def save_like_preemption(fetcher: Any) -> None:
+            end_batch(fetcher)
+            self.save("between_batches", trainer)
+
+        loop.on_advance_end = save_like_preemption  # type: ignore[method-assign, assignment]
+
+
+def make_trainer(**options: Any) -> Trainer:
+    quiet = ("logger", "enable_checkpointing", "enable_progress_bar", "enable_model_summary")
+    options |= dict.fromkeys(quiet, False)
+    return Trainer(accelerator="cpu", num_sanity_val_steps=0, **options)
 
 
 # ---- launching -----------------------------------------------------------------------------------

@@ -486,15 +486,25 @@ def mark_epoch_finished(batches: Any) -> bool:
     return True
 
 
-def resume_from_snapshot(state: dict[str, Any], key: str) -> None:
-    """Stop a ``StatefulDataLoader``'s state from skipping batches, if its sampler saved ``key``.
+def read_loader_state(state: dict[str, Any]) -> tuple[dict[str, Any], int, bool]:
+    """Read the position in a ``StatefulDataLoader``'s state, whatever its number of workers.
+
+    Returns:
+        The state of the sampler's iterator, the number of batches since that was saved (see
+        ``snapshot_every_n_steps``), and whether the loader was exhausted.
+    """
+    main = state.get("_snapshot", {}).get("_main_snapshot", state)
+    position = main.get("_sampler_iter_state") or {}
+    return position, state.get("_steps_since_snapshot", 0), state.get("_iterator_finished", False)
+
+
+def resume_from_snapshot(state: dict[str, Any]) -> None:
+    """Stop a ``StatefulDataLoader``'s state from skipping batches.
 
     With workers and ``snapshot_every_n_steps``, the saved sampler is a few batches behind, so the
     loader discards that many after restoring it.
     """
-    snapshot = state.get("_snapshot", {}).get("_main_snapshot", {})
-    if key in (snapshot.get("_sampler_iter_state") or {}):
-        state["_steps_since_snapshot"] = 0
+    state["_steps_since_snapshot"] = 0
 
 
 def has_dataset_state(state: dict[str, Any]) -> bool:

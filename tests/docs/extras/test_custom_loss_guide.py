@@ -257,6 +257,7 @@ def test_trainer_has_the_weights_and_logs_of_single_process(rank: int, sampling:
     torch.manual_seed(0)
     dataset = TensorDataset(*(torch.randn(10, 5) + 0.7 * torch.randn(2, 10, 5)))
     reference = guide.Embedder(torch.nn.Linear(5, 4), LossWithHead())
+    model = deepcopy(reference)
     order = list(DistributedSampler[int](dataset, num_replicas=1, rank=0))
     loader: DataLoader[Any]
     if sampling == "uneven":
@@ -269,10 +270,10 @@ def test_trainer_has_the_weights_and_logs_of_single_process(rank: int, sampling:
         loader = DataLoader(dataset, 3)
     else:
         steps = [list(range(6)), list(range(6, 10))]
-        ring = Exchange(Ring, RawDDPAdapter())
-        sampler = global_batch_sampler(dataset, ring, batch_size=6, replicate=(), shuffle=False)
+        sampler = global_batch_sampler(
+            dataset, model.ring, batch_size=6, replicate=(), shuffle=False
+        )
         loader = DataLoader(dataset, batch_sampler=sampler)
-    model = deepcopy(reference)
     trainer = make_runtime("Trainer", max_epochs=1, use_distributed_sampler=sampling != "uneven")
     trainer.fit(model, loader)
 
