@@ -5,6 +5,8 @@ The files refer to these classes and their attributes by name, so don't rename t
 
 from __future__ import annotations
 
+import random
+from collections.abc import Iterator
 from typing import Any
 
 import lightning.pytorch as pl
@@ -12,7 +14,8 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, IterableDataset
+from torchdata.stateful_dataloader import StatefulDataLoader
 
 from adapters import fabric as fabric_adapters
 from adapters.lightning import LightningAdapter, RankLocalStrategy
@@ -23,6 +26,8 @@ from collectives import (
     Mesh,
     Ring,
     Schedule,
+    SeededDataset,
+    even_steps,
     global_batch_sampler,
     independent_replicas,
     rank_local,
@@ -244,6 +249,55 @@ class WithSampler(pl.LightningModule):
 
     def configure_optimizers(self) -> Any:
         return torch.optim.SGD(self.parameters(), lr=0.1)
+
+
+class Noise:
+    def __len__(self) -> int:
+        return 11
+
+    def __getitem__(self, index: int) -> list[int]:
+        return [index, random.randrange(100)]
+
+
+def in_random_order(_epoch: int) -> list[int]:
+    return [random.randrange(11) for _ in range(11)]
+
+
+class WithSeededData(WithSampler):
+    """Has its own order, and augments its samples."""
+
+    def __init__(self, topology: Mesh) -> None:
+        super().__init__(topology)
+        options: Any = {"batch_size": 4, "replicate": ()}
+        self.sampler = global_batch_sampler(in_random_order, self.exchange, **options)
+        self.dataset = SeededDataset(Noise())
+        self.collate_fn = SeededDataset.seeded_collate(torch.tensor)
+
+    def train_dataloader(self) -> Any:
+        options = {"batch_sampler": self.sampler, "collate_fn": self.collate_fn}
+        return StatefulDataLoader(self.dataset, **options)
+
+
+class Stream(IterableDataset[int]):
+    """Counts up to 3, and saves how far it got."""
+
+    count = 0
+
+    def __iter__(self) -> Iterator[int]:
+        while self.count < 3:
+            self.count += 1
+            yield self.count
+
+    def state_dict(self) -> dict[str, int]:
+        return {"count": self.count}
+
+    def load_state_dict(self, state: dict[str, int]) -> None:
+        self.count = state["count"]
+
+
+def make_stream_loader() -> Any:
+    exchange = Exchange(Ring, RawDDPAdapter(device="cpu"))
+    return even_steps(StatefulDataLoader(Stream(), batch_size=None), exchange, mode="min_size")
 
 
 def make_encoder() -> nn.TransformerEncoder:

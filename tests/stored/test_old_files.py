@@ -30,9 +30,11 @@ from tests.stored.models import (
     Run,
     WithHyperparameters,
     WithSampler,
+    WithSeededData,
     local_slice,
     make_encoder,
     make_replica,
+    make_stream_loader,
     position,
     reference,
     reference_loss,
@@ -167,6 +169,37 @@ def test_sampler(folder: Path) -> None:
     trainer = pl.Trainer(accelerator="cpu", logger=False, enable_checkpointing=False, max_epochs=1)
     trainer.fit(model, ckpt_path=path)
     assert model.batches == batches[1:]
+
+
+@pytest.mark.filterwarnings("ignore::UserWarning")  # Lightning advises on the loader.
+@pytest.mark.parametrize("folder", FOLDERS[4:], ids=lambda path: path.name)
+def test_seeded_data(folder: Path) -> None:
+    batches = [
+        [[7, 28], [5, 76], [5, 14], [1, 52]],
+        [[8, 10], [0, 33], [3, 37], [5, 83]],
+        [[1, 23], [8, 50], [4, 27]],
+    ]
+    assert [x.tolist() for x in load(folder / "seeded.pt").train_dataloader()] == batches
+    model = WithSeededData.load_from_checkpoint(folder / "seeded.ckpt")
+    trainer = pl.Trainer(accelerator="cpu", logger=False, enable_checkpointing=False, max_epochs=1)
+    trainer.fit(model, ckpt_path=folder / "seeded.ckpt")
+    assert model.batches == batches[1:]
+
+    sampler = WithSeededData(model.hparams.topology).sampler
+    sampler.resume_from(torch.load(folder / "loader.pt"))
+    assert list(sampler) == [[index for index, _ in batch] for batch in batches[1:]]
+
+
+@pytest.mark.filterwarnings("ignore:'set_vital' is deprecated")  # torchdata calls it.
+@pytest.mark.parametrize("folder", FOLDERS[4:], ids=lambda path: path.name)
+@pytest.mark.ranks(2)
+def test_stream(folder: Path, rank: int) -> None:
+    loader = make_stream_loader()
+    loader.load_state_dict(torch.load(folder / f"stream_{rank}.pt"))
+    assert list(loader) == [2, 3]
+    loader.load_state_dict(torch.load(folder / "stream_0.pt"))
+    with pytest.raises(CheckpointError, match="another rank's position"):
+        list(loader)
 
 
 @pytest.mark.parametrize("folder", FOLDERS[3:], ids=lambda path: path.name)

@@ -9,6 +9,7 @@ files. Never rewrite or edit a released set, because it stands for files that us
 - ``files_3`` stores a topology's attributes by name, and adds ``global_batch_sampler``.
 - ``files_4`` adds a checkpoint with mixed steps, a converted ``nn.TransformerEncoder`` and
   ``check_samples``.
+- ``files_5`` adds ``SeededDataset``, an order from the user's own sampler and a stream's rank.
 """
 
 from __future__ import annotations
@@ -34,8 +35,10 @@ from tests.stored.models import (
     Run,
     WithHyperparameters,
     WithSampler,
+    WithSeededData,
     make_encoder,
     make_replica,
+    make_stream_loader,
 )
 
 
@@ -51,12 +54,24 @@ def write_before_launch(directory: Path) -> None:
     torch.save(model, directory / "early_read.pt")
 
 
-def write_sampler(directory: Path) -> None:
-    model = WithSampler(Mesh((-1,)))
-    torch.save(model, directory / "sampler.pt")
+def write_sampler(directory: Path, name: str, model: WithSampler) -> None:
+    torch.save(model, directory / f"{name}.pt")
     trainer = pl.Trainer(accelerator="cpu", logger=False, enable_checkpointing=False, max_steps=1)
     trainer.fit(model)
-    trainer.save_checkpoint(directory / "sampler.ckpt")
+    trainer.save_checkpoint(directory / f"{name}.ckpt")
+
+
+def write_loader(directory: Path) -> None:
+    loader = WithSeededData(Mesh((-1,))).train_dataloader()
+    next(iter(loader))
+    torch.save(loader.state_dict(), directory / "loader.pt")
+
+
+def write_stream(rank: int, directory: Path) -> None:
+    loader = make_stream_loader()
+    for count in loader:
+        if count == 1:
+            torch.save(loader.state_dict(), directory / f"stream_{rank}.pt")
 
 
 def write_encoder(directory: Path) -> None:
@@ -97,6 +112,7 @@ def write_on_rank(rank: int, directory: Path, store: str) -> None:
                 torch.save(run.model, directory / f"{runtime}_{kind}_after_{rank}.pt")
 
     write_mixed_steps(rank, directory)
+    write_stream(rank, directory)
 
     # A pickle can't contain a process group, so it has a placeholder instead.
     groups = {"default": dist.group.WORLD, "other": dist.new_group([0, 1])}
@@ -112,7 +128,9 @@ def write_on_rank(rank: int, directory: Path, store: str) -> None:
 def write(directory: Path) -> None:
     directory.mkdir(exist_ok=True)
     write_before_launch(directory)
-    write_sampler(directory)
+    write_sampler(directory, "sampler", WithSampler(Mesh((-1,))))
+    write_sampler(directory, "seeded", WithSeededData(Mesh((-1,))))
+    write_loader(directory)
     write_encoder(directory)
     with tempfile.TemporaryDirectory() as temporary:
         start_processes(write_on_rank, (directory, f"{temporary}/store"), nprocs=2)
