@@ -25,8 +25,9 @@ from .machine import describe_cpu_machine, describe_gpu_machine
 GPU_SUITES = ["exchange", "halos", "losses", "context", "domain", "safeguards"]
 # The first two suites fork this process, so they must run before it starts any threads.
 TIMED_SUITES = ["latency", "large_jobs", "step", "jitter", "functional", *GPU_SUITES]
-TIMED_SUITES += ["open_clip", "gradient_cache", "samples", "sampler", "wide"]
-COUNTED_SUITES = ["bytecodes", "scale", "host"]  # Their results do not depend on the machine.
+TIMED_SUITES += ["open_clip", "gradient_cache", "samples", "sampler", "seeding", "wide"]
+# These results do not depend on the machine.
+COUNTED_SUITES = ["bytecodes", "scale", "host", "resuming"]
 
 
 def main() -> None:
