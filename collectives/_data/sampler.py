@@ -83,14 +83,6 @@ def distributed_sampler[T](
         [[0, 2], [0, 2], [1, 3], [1, 3]]
     """
     check_whole_job(exchange, "distributed_sampler")
-    if is_sampler(dataset):
-        raise rank_error(
-            exchange,
-            "distributed_sampler",
-            f"expected a dataset, got {type(dataset).__name__}, whose order would be ignored",
-            "Pass a sampler to global_batch_sampler instead, with the batch size summed over all"
-            " ranks, and give the result to the DataLoader as batch_sampler=.",
-        )
     if not hasattr(dataset, "__len__"):
         raise rank_error(
             exchange,
@@ -99,6 +91,14 @@ def distributed_sampler[T](
             "Shard an iterable dataset yourself. Ranks need different samples unless their"
             " coordinates, exchange.topology.coords(exchange.rank), only differ along the"
             " replicate= axes.",
+        )
+    if is_sampler(dataset):
+        raise rank_error(
+            exchange,
+            "distributed_sampler",
+            f"expected a dataset, got {type(dataset).__name__}, whose order would be ignored",
+            "Pass a sampler to global_batch_sampler instead, with the batch size summed over all"
+            " ranks, and give the result to the DataLoader as batch_sampler=.",
         )
     replicas = find_replicas(exchange, replicate, "distributed_sampler")
     exchange._endpoint.record_early_read(find_call_site())
