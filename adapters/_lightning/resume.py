@@ -70,7 +70,8 @@ class SamplerPosition:
         """Drop any loaders that were started too early, e.g. by ``estimated_stepping_batches``."""
         if self._has_started:  # The Tuner restored a checkpoint, and the loop needs its loaders.
             return
-        has_stream = any(map(resumes_stream, self._samplers.loaders()))  # It needs its state.
+        # Lightning doesn't load the saved state into a stream that it has already started.
+        has_stream = any(map(resumes_stream, self._samplers.loaders()))
         if self._is_resuming and (has_stream or self._samplers.in_use()):
             internals.forget_training_loaders(self._trainer)
 
