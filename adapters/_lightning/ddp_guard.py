@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 from torch.autograd.graph import get_gradient_edge
 
-from collectives._engine.autograd.join import is_constant
+from collectives._engine.guards.constant_loss import is_constant
 from collectives._network.store import run_store
 from collectives._operations.host_values import CallKey, gather_json
 from collectives._training.ddp import check_same_tensors, shared_parameters

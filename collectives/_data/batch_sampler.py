@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from torch.utils.data import DataLoader, Dataset, DistributedSampler, IterableDataset
 
+from .._engine.guards.early_reads import record_read
 from .._utils.call_site import find_direct_caller, is_called_by
 from .._utils.pickling import pickled_function
 from .._utils.torch_internals import read_loader_state
@@ -170,7 +171,7 @@ class GlobalBatchSampler(DistributedSampler[list[int]]):
         """The index of this rank's data-parallel replica."""
         line = find_direct_caller(depth=1)
         if line is not None:
-            self._order.exchange._endpoint.record_early_read(line)
+            record_read(self._order.exchange._endpoint, line)
         return self._find_replicas().position
 
     @property

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence, Sized
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from .._operations.samples import find_sampler
+from .._engine.guards.samples import find_sampler
 from .._utils.pickling import pickled_class
 from .._utils.reporting import rank_error, see_docs
 from .seeding import keep_generators, seed_generators

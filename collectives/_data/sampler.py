@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 import torch.distributed as dist
 from torch.utils.data import Dataset, DistributedSampler, Sampler
 
+from .._engine.guards.early_reads import record_read
 from .._protocol.plan import find_axis
 from .._utils.call_site import find_call_site
 from .._utils.reporting import rank_error
@@ -101,7 +102,7 @@ def distributed_sampler[T](
             " ranks, and give the result to the DataLoader as batch_sampler=.",
         )
     replicas = find_replicas(exchange, replicate, "distributed_sampler")
-    exchange._endpoint.record_early_read(find_call_site())
+    record_read(exchange._endpoint, find_call_site())
     sampler: ReplicatedSampler[T] = ReplicatedSampler(
         dataset,  # type: ignore[arg-type]
         num_replicas=len(replicas.ranks),

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Generic, TypeVar
 import torch
 from torch.utils.data import get_worker_info
 
-from .._utils.call_site import find_direct_caller
 from ..topology import Topology
+from . import guards
 
 if TYPE_CHECKING:
     from .._runtime.context import Context
@@ -60,18 +60,11 @@ class ExchangeBase(Generic[TopologyT_co]):
         return self._endpoint.topology  # type: ignore[return-value]  # Binding has set the topology.
 
     def _read_ranks(self) -> Communicator | Context:
-        """Return an object that has the rank and size.
-
-        If there's no process group yet, we record which line of user code asked, since the values
-        will be out of date if a group is created later, unless that line asks again.
-        """
+        """Return an object that has the rank and size."""
         if torch.compiler.is_dynamo_compiling():
             return self._endpoint.communicator
         if get_worker_info() is not None:  # DataLoader workers can't bind to the process group.
             return self._endpoint.find_ranks()
         communicator = self._endpoint.communicator
-        if communicator.is_single_process or self._endpoint.early_reads:
-            line = find_direct_caller(depth=2)
-            if line is not None:
-                self._endpoint.record_early_read(line)
+        guards.after_reading_ranks(self._endpoint, communicator)
         return communicator

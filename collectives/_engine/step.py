@@ -10,7 +10,7 @@ if TYPE_CHECKING:
 
     from torch import Tensor
 
-    Profiler = Callable[[str], AbstractContextManager[object]]
+type Profiler = Callable[[str], AbstractContextManager[object]]
 
 
 class StepState:

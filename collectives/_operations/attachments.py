@@ -23,7 +23,7 @@ import torch
 from .._engine.arguments import are_materialized
 from .._protocol.transport import memory_of
 from .._utils.torch_internals import forward_ad_active, is_plain_eager
-from .._utils.torch_internals.checkpoints import current_reentrant_checkpoint
+from .._utils.torch_internals.frames import current_reentrant_checkpoint
 from .host_values import (
     MAX_MESSAGE_BYTES,
     gather_bytes,

@@ -15,12 +15,12 @@ from torch.nn import Module
 from torch.nn.parallel import DistributedDataParallel
 
 from .._engine.arguments import validate_tensor
+from .._engine.entry_points import short_traceback
 from .._protocol.messages import differentiable
 from .._protocol.traits import Traits
 from .._utils.compiler import disable_compile
 from .._utils.precision import cat, widest_float
 from .._utils.reporting import rank_error, see_docs
-from .._utils.tracebacks import short_traceback
 from .._utils.values import Arguments, format_arguments
 from ..errors import TopologyError
 from ..topology.graph import WEIGHT_TOLERANCE

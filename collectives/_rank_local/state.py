@@ -10,14 +10,14 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
-from .._engine.endpoint import single_rank_hooks
+from .._engine.guards.partial_model import single_rank_hooks
 from .._operations.host_values import CallKey, gather_integers
 from .._training.coordination import control_exchange, run_on_all_ranks
 from .._training.ddp import check_same_tensors, named_tensors, shared_tensors
-from .._utils.call_site import find_running_modules
 from .._utils.pickling import pickled_class, pickled_function
 from .._utils.reporting import RankAndSize, rank_error
 from .._utils.torch_internals import active_ddp, assume_constant_result
+from .._utils.torch_internals.frames import find_running_modules
 from ..errors import ArgumentError, CheckpointError, CollectivesError, ContextError
 from . import gradients
 from .drift import check_drift, check_new_model

@@ -1,22 +1,18 @@
 """Provides helpers that any layer of the library can import.
 
 ``autograd_graph``   walks autograd graphs and prevents stack overflows when they're freed
-``bytecode``         reads what a caller does with a call's arguments and result
 ``call_site``        locates the user code that called the library
 ``capture``          supports code that runs during CUDA graph capture
 ``compiler``         controls how ``torch.compile`` treats a function
 ``duck_typing``      recognizes objects without importing their classes
 ``memory``           inspects tensor memory and caches large CPU buffers
-``name_clash``       detects a project that shadows the ``adapters`` package
 ``overrides``        replaces a method on a single object
 ``pickling``         gives private classes and functions permanent names in pickles
-``porting``          catches habits from ``torch.distributed`` that don't carry over
 ``precision``        accumulates fp16 and bf16 values in float32
 ``reporting``        formats error messages and tables
 ``rng``              saves and restores the global random number generators
 ``torch_internals``  wraps the private PyTorch APIs that the core library uses
 ``torch_version``    explains that this version of PyTorch is missing one of those APIs
 ``tracebacks``       removes this library's frames from tracebacks
-``unused_results``   rejects a call whose result is thrown away
 ``values``           normalizes arguments so that they can be compared across ranks
 """

@@ -28,16 +28,28 @@ _EDGES = "collectives.edges"
 def protect(roots: Iterable[Any]) -> None:
     """Make it safe to free ``roots`` and the nodes they depend on without overflowing the stack.
 
-    We store each node's tuple of edges on the node, so these tuples end up owning the last
-    references to the parent nodes. That helps because Python, unlike PyTorch, limits its recursion
-    depth when freeing nested tuples. Each node is visited only once, even across multiple calls.
+    Each node is visited only once, even across multiple calls.
+    """
+    for _ in walk_once(roots, _EDGES):
+        pass
+
+
+def walk_once(
+    roots: Iterable[Any], marker: str, edges_of: Callable[[Any], Any] | None = None
+) -> Iterator[Any]:
+    """Like :func:`walk`, but skip the nodes that an earlier walk with this ``marker`` yielded.
+
+    We mark a node by storing its tuple of edges on it, so these tuples end up owning the last
+    references to the parent nodes. That protects the nodes, because Python, unlike PyTorch, limits
+    its recursion depth when freeing nested tuples.
     """
     stack = list(roots)
     while stack:
         node = stack.pop()
-        if node is not None and _EDGES not in node.metadata:
-            edges = node.metadata[_EDGES] = node.next_functions
-            for parent, _ in edges:
+        if node is not None and marker not in node.metadata:
+            edges = node.metadata[marker] = node.next_functions
+            yield node
+            for parent, _ in edges if edges_of is None else edges_of(node):
                 stack.append(parent)
 
 

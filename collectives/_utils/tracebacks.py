@@ -3,19 +3,15 @@
 When one rank fails, every rank prints a traceback, and our frames would bury the message.
 
 Python adds frames to a traceback while the exception propagates, so they can't be removed where it
-is raised. Instead, each entry point is decorated with :func:`short_traceback`.
+is raised. Instead, each entry point is decorated with ``short_traceback`` from ``_engine``.
 """
 
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
-from functools import wraps
 from pathlib import Path
-from typing import Any, cast
 
 from ..errors import ExchangeError
-from .porting import explain_keywords
 
 FULL_TRACEBACK = "COLLECTIVES_FULL_TRACEBACK"
 
@@ -26,28 +22,6 @@ _OUR_PATHS = (
     f"{_ROOT / 'adapters/_lightning'}{os.sep}",
     str(_ROOT / "adapters/raw_ddp.py"),
 )
-
-
-def short_traceback[F: Callable[..., object]](function: F) -> F:
-    """Decorate an entry point to remove our frames from any ``ExchangeError`` that it raises.
-
-    It also explains keywords that were left over from another library, such as ``sync_grads=``.
-    """
-
-    def entry_point(*args: Any, **kwargs: Any) -> object:
-        try:
-            return function(*args, **kwargs)
-        except ExchangeError as error:
-            hide_internal_frames(error)
-            raise
-        except TypeError as error:
-            explain_keywords(error, function, kwargs)
-            raise
-
-    # Give each entry point its own code object, since Dynamo's recompile limit applies per code
-    # object.
-    entry_point.__code__ = entry_point.__code__.replace(co_name=function.__name__)
-    return cast("F", wraps(function)(entry_point))
 
 
 def hide_internal_frames(error: BaseException | None) -> None:

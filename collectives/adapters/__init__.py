@@ -8,7 +8,7 @@ Trainer's strategy and callbacks the same way. The Fabric strategy is in
 import sys
 from typing import TYPE_CHECKING
 
-from .._utils.name_clash import ADAPTERS, find_name_clash
+from .._engine.guards.name_clash import ADAPTERS, find_name_clash
 
 if TYPE_CHECKING or find_name_clash() is None:
     from adapters import fabric, lightning, raw_ddp  # noqa: F401 - Expose them as submodules.

@@ -6,12 +6,12 @@ from typing import TYPE_CHECKING
 
 import torch
 
+from .._engine.entry_points import short_traceback
+from .._engine.guards import check_same_samples
 from .._operations.pytrees.send import send_trees
-from .._operations.samples import check_same_samples
 from .._protocol.plan import Plan, Transfer, axis_ranks, find_group
 from .._protocol.traits import Traits
 from .._utils.precision import upcast, with_dtypes
-from .._utils.tracebacks import short_traceback
 from .._utils.values import format_arguments
 
 if TYPE_CHECKING:

@@ -22,7 +22,6 @@ from torch.distributed.tensor import DTensor
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.checkpoint import checkpoint
 
-from collectives._utils.call_site import find_running_modules
 from collectives._utils.torch_internals import TorchDispatchMode
 from collectives.testing import _finite_differences
 from tests.support.fake_world import fake_world
@@ -62,9 +61,9 @@ def test_the_node_of_a_leaf() -> None:
         dir(torch.autograd.graph.get_gradient_edge(x).node),
         "_engine.autograd.none_grads:propagate_none_grads",
         "_engine.autograd.masks:_key",
-        "_engine.autograd.fsdp:_find_usages",
-        "_engine.autograd.join:is_constant",
-        "_engine.skipped_backward:_Watch._find_leaves",
+        "_engine.guards.fsdp_order:_find_usages",
+        "_engine.guards.constant_loss:is_constant",
+        "_engine.guards.skipped_backward:_Watch._find_leaves",
     )
     check("grad_dtype", dir(x), "_engine.autograd.none_grads:_fill_none_grad")
 
@@ -124,14 +123,6 @@ def test_the_sharded_optimizer() -> None:
 
 def test_the_lazy_start_of_cuda() -> None:
     check("is_initialized", dir(torch.cuda), "nn.gradient_cache:_accelerators_in_use")
-
-
-def test_find_running_modules_sees_the_argument_of_export(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The tracer is replaced, because it is slow and the test needs only the frame above it."""
-    monkeypatch.setattr("torch.export._trace._export", lambda *_, **__: find_running_modules())
-    layer = nn.Tanh()
-    found: Any = torch.export.export(layer, (torch.ones(1),), strict=True)
-    assert layer in found
 
 
 def test_the_operators_that_gradcheck_treats_specially() -> None:

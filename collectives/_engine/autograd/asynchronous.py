@@ -10,7 +10,7 @@ each node does in backward::
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, override
 
 import torch
 from torch import Tensor
@@ -24,21 +24,19 @@ from ..._utils.torch_internals import (
     transforms_active,
     will_run_backward,
 )
-from ..._utils.tracebacks import short_traceback
 from ...errors import ExchangeError
-from .. import async_request
+from .. import async_request, guards
 from ..call import Signature, prepare_call
-from ..endpoint import run_single_rank_hooks
+from ..entry_points import short_traceback
 from ..gradient_flow import find_aliases
-from ..skipped_backward import watch_backward
 from .communicate import (
     Backward,
     Gradients,
     allow_backward,
     communicate,
-    prepare_for_none_grads,
+    find_call,
+    finish_backward,
     record_without_backward,
-    validate_call,
 )
 from .dry_run import is_dry_run
 from .token import (
@@ -76,8 +74,8 @@ def start_communicate(
         return deferred_stream_wait(
             communicate(endpoint, plan, tensors, expected, fill=fill, device=device)
         )
-    run_single_rank_hooks(endpoint, plan.name)
-    call, tensors = validate_call(endpoint, plan, tensors, expected, fill, device)
+    guards.before_call(endpoint, communicator, plan.name)
+    call, tensors = find_call(endpoint, plan, tensors, expected, fill, device)
     if call.grad_flags is not None:
         return _start_recorded(call, call.grad_flags, tensors, fill)
     request = async_request.start(call, tensors, fill=fill)
@@ -147,7 +145,7 @@ def _start_recorded(
         start = prepare_inputs(communicator, [start_output]) if is_late else [start_output]
         is_on_chain = call.is_chained and not is_late
         outputs = apply_ordered(_Wait, communicator, state, start, is_chained=is_on_chain)
-        watch_backward(call, started.label, tensors, flow.receives, outputs)
+        guards.after_recording(call, started.label, flow, tensors, outputs)
         return outputs[: len(results)]
 
     return wait
@@ -184,7 +182,7 @@ class _StartedExchange:
         assert wait is not None
         self._wait_for_gradients = None  # Don't let the graph keep the gradients alive.
         gradients = wait()
-        prepare_for_none_grads(ctx, self.call, gradients, self.grad_flags.requires_grad)
+        finish_backward(ctx, self.call, gradients, self.grad_flags.requires_grad)
         return gradients
 
 
@@ -192,12 +190,14 @@ class _Start(torch.autograd.Function):
     """Connects an async exchange's inputs to an empty output. Its backward waits for gradients."""
 
     @staticmethod
+    @override
     def forward(ctx: Any, started: _StartedExchange, *_inputs: Tensor) -> Tensor:
         ctx.started = started
         ctx.set_materialize_grads(False)
         return empty_output(started.call.device)
 
     @staticmethod
+    @override
     @short_traceback
     def backward(ctx: Any, _: Tensor | None) -> tuple[Any, ...]:
         return None, *ctx.started.take_gradients(ctx)
@@ -207,6 +207,7 @@ class _Wait(torch.autograd.Function):
     """Connects :class:`_Start`'s output to the results. Its backward starts sending gradients."""
 
     @staticmethod
+    @override
     def forward(
         ctx: Any,
         position: ChainPosition,
@@ -219,6 +220,7 @@ class _Wait(torch.autograd.Function):
         return ctx.backward_pass.record_forward(ctx, position, results)
 
     @staticmethod
+    @override
     @short_traceback
     def backward(ctx: Any, _: Tensor | None, *grad_outputs: Tensor | None) -> tuple[Any, ...]:
         (token,) = ctx.chain_position.begin_backward(ctx)
@@ -280,6 +282,7 @@ class _Unwaited:
         flow = started.flow()
         if flow.is_no_grad:
             return
+        guards.after_recording(call, started.label, flow, (), ())  # join didn't know the flow yet.
         # Dummy values for the tie handling in max and min, chosen so that no input equals the
         # result. It doesn't matter how the gradients are split, since they're all None.
         zero = torch.zeros((), device=call.device)

@@ -6,7 +6,7 @@ scalar that's false in that case. Then, for the part of the graph that only lead
 
 - We apply ``where(flag, gradient, 0)`` to the gradients that leave it, which removes any NaNs.
 - An exchange in that part takes the flags as an input, so it can send ``None``.
-- The graph's guard (see ``none_grads.py``) returns ``None`` for the graph inputs in that part.
+- The graph's filter (see ``none_grads.py``) returns ``None`` for the graph inputs in that part.
 """
 
 from __future__ import annotations
@@ -24,16 +24,16 @@ from ..._utils.torch_internals import (
     after_backward,
     backward_pass_id,
     function_module,
-    grad_call_edges,
     running_node,
 )
-from .none_grads import running_guard
+from ..._utils.torch_internals.frames import grad_call_edges
+from .none_grads import running_filter
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
 # The indices of the flags that a gradient depends on. It's real if any of them is true.
-Sources = frozenset[int]
+type Sources = frozenset[int]
 
 _passes: dict[int, Masks] = {}
 
@@ -74,9 +74,9 @@ class Masks:
         """Set the flag for an input's gradient. Pass ``None`` if it never has a gradient."""
         if not self._num_uses:
             self._count_uses()
-        sources = Sources()
+        sources: Sources = frozenset()
         if flag is not None:
-            sources = Sources([len(self._flags)])
+            sources = frozenset([len(self._flags)])
             self._flags.append(flag)
         exchange: Any = running_node()
         stack = [(exchange.next_functions[index], sources)]
@@ -87,7 +87,7 @@ class Masks:
             uses.append(sources)
             if key is None or len(uses) != self._num_uses[key]:
                 continue
-            sources = self._sources[key] = Sources().union(*uses)
+            sources = self._sources[key] = frozenset().union(*uses)
             node = edge[0]
             if _passes_flags(node):
                 node.register_hook(partial(self._mask, sources))
@@ -151,7 +151,7 @@ def _drop_unless(flag: Tensor, indices: list[int], num_inputs: int) -> None:
         return
     edges = [i for i, (parent, _) in enumerate(node.next_functions) if parent is not None]
     if len(edges) == num_inputs:
-        running_guard().drop([edges[i] for i in indices])
+        running_filter().drop([edges[i] for i in indices])
 
 
 _drop_unless.register_fake(lambda *_: None)

@@ -8,21 +8,22 @@ To prevent that, we give their parameters zeros instead of ``None``. We insert t
 parameter rather than at the exchange, because a non-finite derivative anywhere in between would
 turn them into NaN.
 
-For the same reason, custom Functions need a guard. These include compiled graphs and reentrant
+For the same reason, custom Functions need a filter. These include compiled graphs and reentrant
 checkpoints. If a Function only leads to unused results, a single process never runs its backward,
 but ``join`` does, and autograd passes it zeros instead of ``None``. We call its node *idle*. It
-still has to run, since it may communicate, but the guard discards what it returns unless it got a
+still has to run, since it may communicate, but the filter discards what it returns unless it got a
 gradient from another rank.
 """
 
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, override
 
 import torch
 from torch import Tensor
 
+from ..._utils.autograd_graph import walk_once
 from ..._utils.capture import is_capturing
 from ..._utils.torch_internals import (
     forward_ad_active,
@@ -46,9 +47,9 @@ if TYPE_CHECKING:
     from ..._protocol.plan import Spec
 
 _VISITED = "collectives.visited"
-_GUARD = "collectives.guard"
+_FILTER = "collectives.filter"
 # Our own Functions already handle None, and ZeRO stage 3 relies on the zeros from its Functions.
-_UNGUARDED = ("collectives._engine", "collectives.parallel.sharded", "deepspeed.runtime.zero")
+_UNFILTERED = ("collectives._engine", "collectives.parallel.sharded", "deepspeed.runtime.zero")
 
 
 def propagate_none_grads(ctx: Any) -> None:
@@ -57,51 +58,45 @@ def propagate_none_grads(ctx: Any) -> None:
     Call this from any ``backward`` that may return ``None`` while other ranks return a gradient.
     Each node in the graph is only visited once, even across repeated calls.
     """
-    stack = [ctx]
-    while stack:
-        for node, _ in stack.pop().next_functions:
-            if node is None or _VISITED in node.metadata:
-                continue
-            # Mark the node as visited by storing its edges. Like autograd_graph.protect, this keeps
-            # a deep graph from overflowing the stack when it's freed, and it saves us a second
-            # traversal.
-            node.metadata[_VISITED] = node.next_functions
-            if is_sparse_embedding_node(node):
-                # Skip sparse embeddings. They're never sharded, and SparseAdam rejects dense zeros.
-                continue
-            stack.append(node)
-            # Pass None through the identity nodes that FSDP2 and module backward hooks insert.
-            if is_hook_node(node):
-                node.set_materialize_grads(False)
-            elif is_to_local_node(node):
-                # Turn None into zeros at DTensor.to_local's node, which wraps them in a DTensor.
-                # DTensor's other Functions would fail if they were given plain zero tensors.
-                node.set_materialize_grads(True)
-            else:
-                add_guard(node)
-            leaf = getattr(node, "variable", None)
-            if isinstance(leaf, torch.nn.Parameter) and is_sharded_parameter(leaf):
-                node.register_prehook(partial(_fill_none_grad, leaf))
+    parents = [parent for parent, _ in ctx.next_functions]
+    for node in walk_once(parents, _VISITED, _edges_to_dense_gradients):
+        # Pass None through the identity nodes that FSDP2 and module backward hooks insert.
+        if is_hook_node(node):
+            node.set_materialize_grads(False)
+        elif is_to_local_node(node):
+            # Turn None into zeros at DTensor.to_local's node, which wraps them in a DTensor.
+            # DTensor's other Functions would fail if they were given plain zero tensors.
+            node.set_materialize_grads(True)
+        else:
+            add_filter(node)
+        leaf = getattr(node, "variable", None)
+        if isinstance(leaf, torch.nn.Parameter) and is_sharded_parameter(leaf):
+            node.register_prehook(partial(_fill_none_grad, leaf))
 
 
-def add_guard(node: Any) -> None:
-    """If ``node`` belongs to a custom Function that may get zeros for ``None``, guard it."""
+def _edges_to_dense_gradients(node: Any) -> Any:
+    # Stop at sparse embeddings. They're never sharded, and SparseAdam rejects dense zeros.
+    return () if is_sparse_embedding_node(node) else node.next_functions
+
+
+def add_filter(node: Any) -> None:
+    """If ``node`` belongs to a custom Function that may get zeros for ``None``, filter it."""
     module = function_module(node)
-    if module is None or module.startswith(_UNGUARDED):
+    if module is None or module.startswith(_UNFILTERED):
         return
-    if _GUARD not in node.metadata and not hasattr(node, "chain_position"):
-        guard = node.metadata[_GUARD] = Guard()
-        node.register_prehook(guard.before_backward)
-        node.register_hook(guard.after_backward)
+    if _FILTER not in node.metadata and not hasattr(node, "chain_position"):
+        gradient_filter = node.metadata[_FILTER] = GradientFilter()
+        node.register_prehook(gradient_filter.before_backward)
+        node.register_hook(gradient_filter.after_backward)
 
 
-def running_guard() -> Guard:
-    """Return the running autograd node's guard, or one that has no effect if it has none."""
+def running_filter() -> GradientFilter:
+    """Return the running autograd node's filter, or one that has no effect if it has none."""
     node: Any = running_node()
-    return Guard() if node is None else node.metadata.get(_GUARD, Guard())
+    return GradientFilter() if node is None else node.metadata.get(_FILTER, GradientFilter())
 
 
-class Guard:
+class GradientFilter:
     """Replaces a custom Function's gradients with ``None`` if they only come from zeros."""
 
     def __init__(self) -> None:
@@ -158,17 +153,19 @@ class _Unused(torch.autograd.Function):
     """An identity function that turns the zeros from an idle checkpoint back into ``None``."""
 
     @staticmethod
-    def forward(ctx: Any, guard: Guard, x: Tensor) -> Tensor:
-        ctx.guard = guard
+    @override
+    def forward(ctx: Any, gradient_filter: GradientFilter, x: Tensor) -> Tensor:
+        ctx.gradient_filter = gradient_filter
         return x.detach()
 
     @staticmethod
+    @override
     def backward(ctx: Any, zeros: Tensor) -> tuple[None, Tensor | None]:
         if not is_plain_backward():
             # A hand-written checkpoint that calls torch.autograd.grad may not allow None. It
-            # returns all of its gradients, so the guard will discard them.
+            # returns all of its gradients, so the filter will discard them.
             return None, zeros
-        ctx.guard.keep_gradients()  # Any gradient in this pass comes from another rank.
+        ctx.gradient_filter.keep_gradients()  # Any gradient in this pass comes from another rank.
         propagate_none_grads(ctx)
         return None, None
 
@@ -197,12 +194,14 @@ class Replace(torch.autograd.Function):
     """Returns ``tensors``, and keeps ``placeholders`` in the graph without a gradient."""
 
     @staticmethod
+    @override
     def forward(ctx: Any, tensors: list[Tensor], *placeholders: Tensor) -> tuple[Tensor, ...]:
         ctx.set_materialize_grads(False)
         ctx.like = [(x.shape, x.dtype, x.device) for x in placeholders]
         return tuple(x.detach() for x in tensors)
 
     @staticmethod
+    @override
     def backward(ctx: Any, *gradients: Tensor | None) -> tuple[Tensor | None, ...]:
         recorded = [x for x in gradients if x is not None and x.requires_grad]
         if not recorded:

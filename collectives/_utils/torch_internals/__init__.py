@@ -3,6 +3,7 @@
 This module has the thin wrappers. The others build on them:
 
 ``checkpoints``     detects activation checkpoints
+``frames``          reads the local variables of PyTorch's frames
 ``fsdp2``           finds FSDP2's modules and parameters
 ``private_groups``  creates process groups that the user never sees
 
@@ -12,15 +13,11 @@ that will fail if PyTorch changes the behavior ``x`` relies on.
 
 from __future__ import annotations
 
-import dis
 import multiprocessing
 import sys
-import traceback
 from collections import OrderedDict
 from functools import lru_cache, wraps
 from pathlib import Path
-from threading import Thread
-from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Literal, cast
 
 import torch
@@ -33,17 +30,14 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils import _python_dispatch, _pytree
 
 from ...errors import ExchangeError
-from ..autograd_graph import protect as protect
-from ..call_site import thread_frame
 from ..duck_typing import is_instance
 from ..torch_version import explain_missing_names, missing_name_error, require
 from ..tracebacks import hide_internal_frames
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Mapping, Sequence
+    from collections.abc import Callable, Collection, Mapping
     from contextlib import AbstractContextManager
     from datetime import timedelta
-    from types import CodeType
 
     from torch import Tensor
     from torch._C._distributed_c10d import Store
@@ -112,26 +106,6 @@ def backward_has_inputs() -> bool:
     except RuntimeError:
         return True
     return not (runs_all and torch.autograd._is_checkpoint_valid())
-
-
-@explain_missing_names()
-def running_grad_call(thread: Thread) -> tuple[Sequence[Tensor], Sequence[Tensor]]:
-    """Return the outputs and inputs of the user's ``torch.autograd.grad`` call in ``thread``.
-
-    Autograd doesn't tell a hook where its pass started, so we read the function's local variables.
-    Both results are empty if there's no such call, or if it comes from this library.
-    """
-    arguments = (), ()
-    frame: Any = thread_frame(thread)
-    while frame is not None:
-        caller = frame.f_back
-        if frame.f_code is torch.autograd.grad.__code__:
-            if caller.f_globals.get("__name__", "").startswith("collectives."):
-                return (), ()
-            variables = SimpleNamespace(**frame.f_locals)
-            arguments = variables.t_outputs, variables.t_inputs
-        frame = caller
-    return arguments
 
 
 def is_plain_backward() -> bool:
@@ -212,38 +186,6 @@ def function_module(node: Node) -> str | None:
     """
     function = getattr(node, "_forward_cls", None)
     return None if function is None else function.__module__
-
-
-def calling_function_node() -> Node | None:
-    """Return the node of the innermost custom Function that's running its forward, if any.
-
-    For an operator in a compiled graph, that's the graph's node, which only the stack can reveal.
-    """
-    frame: Any = sys._getframe()
-    while frame := frame.f_back:
-        code = frame.f_code
-        if code.co_name == "forward" and code.co_varnames[:1] == ("ctx",):
-            node: Node = frame.f_locals["ctx"]
-            return node
-    return None
-
-
-def grad_call_edges() -> tuple[list[Any], list[Any]]:
-    """Return the edges of the outputs and inputs of this thread's ``torch.autograd.grad`` call.
-
-    That's how ``torch.compile`` traces a backward graph, and the engine doesn't expose them. Both
-    lists are empty if there's no such call. A leaf's edge has the tensor in place of its node.
-    """
-
-    def edges(argument: Any) -> list[Any]:
-        tensors = [argument] if torch.is_tensor(argument) else argument
-        return [(x.grad_fn or x, x.output_nr) if torch.is_tensor(x) else x[:2] for x in tensors]
-
-    frame: Any = sys._getframe()
-    while frame := frame.f_back:
-        if frame.f_code is torch.autograd.grad.__code__:
-            return edges(frame.f_locals["outputs"]), edges(frame.f_locals["inputs"])
-    return [], []
 
 
 def is_hook_node(node: Node) -> bool:
@@ -416,33 +358,6 @@ def traces_subgraph() -> bool:
     from torch._dynamo.symbolic_convert import InstructionTranslator
 
     return InstructionTranslator.current_tx().output.current_tracer.parent is not None
-
-
-@explain_missing_names()
-def traced_stack() -> list[tuple[CodeType, int]]:
-    """Return the code and current call's offset for each frame Dynamo is tracing, innermost first.
-
-    These frames aren't on Python's stack. They're followed by the real frames that called them.
-    """
-    from torch._dynamo.symbolic_convert import InstructionTranslator
-
-    stack = []
-    tracer: Any = InstructionTranslator.current_tx().output.current_tx
-    while tracer is not None:
-        # Dynamo rewrites some instructions, which shifts the offsets, but it keeps all the calls.
-        traced = [x for x in tracer.instructions if x.opname.startswith("CALL")]
-        original = dis.get_instructions(tracer.f_code)
-        real = [x.offset for x in original if x.opname.startswith("CALL")]
-        offsets = dict(zip(traced, real, strict=False))
-        stack.append((tracer.f_code, offsets.get(tracer.current_instruction, 0)))
-        tracer = getattr(tracer, "parent", None)
-
-    callers = []
-    for frame, _ in traceback.walk_stack(sys._getframe(1)):
-        callers.append((frame.f_code, frame.f_lasti))
-        if frame.f_globals.get("__name__") == "torch._dynamo.convert_frame":
-            callers.clear()  # Everything so far belongs to the compiler.
-    return stack + callers
 
 
 def assert_in_graph(condition: bool) -> None:  # noqa: FBT001

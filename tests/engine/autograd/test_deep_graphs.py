@@ -25,8 +25,9 @@ from torch.utils.checkpoint import checkpoint
 from adapters.lightning import LightningAdapter, RankLocalStrategy
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Ring, rank_local
-from collectives._engine import graph_search, skipped_backward
+from collectives._engine import graph_search
 from collectives._engine.autograd import none_grads
+from collectives._engine.guards import skipped_backward
 from collectives._utils.autograd_graph import edges_without_tokens, protect, walk
 from collectives._utils.torch_internals import is_hook_node, saved_tensors_freed
 from collectives.nn import gradient_cache

@@ -24,7 +24,7 @@ from torch.utils.checkpoint import checkpoint
 from adapters.lightning import LightningAdapter
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring, functional
-from collectives._engine.autograd import fsdp
+from collectives._engine.guards import fsdp_order
 from collectives._network.store import CheckedStore, run_store
 from collectives._runtime.store import single_process_store
 from collectives._utils import torch_internals
@@ -36,8 +36,8 @@ from tests.support.lightning_runners import GroupEnvironment
 @pytest.fixture(autouse=True)
 def wait_for_slow_ranks(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let every rank hear of a mismatch, however busy the machine is."""
-    monkeypatch.setattr(fsdp, "_WAIT_SECONDS", 1000)
-    monkeypatch.setattr(fsdp, "_TIMEOUT_SECONDS", 1000)
+    monkeypatch.setattr(fsdp_order, "_WAIT_SECONDS", 1000)
+    monkeypatch.setattr(fsdp_order, "_TIMEOUT_SECONDS", 1000)
 
 
 class Net(nn.Module):
@@ -244,7 +244,7 @@ def test_a_module_that_is_first_used_late_is_compared(rank: int) -> None:
     exchange = Exchange(Ring, RawDDPAdapter())
     early = sharded_net()
     late = sharded_net()
-    for _ in range(fsdp._COMPARED_PASSES + 1):
+    for _ in range(fsdp_order._COMPARED_PASSES + 1):
         exchange.join(early(data(rank), exchange.shift)).backward()
     loss = chain_loss(exchange, late, hint=False)
     with raises_for("'second'", with_grad="1", without_grad="0"):
@@ -253,7 +253,7 @@ def test_a_module_that_is_first_used_late_is_compared(rank: int) -> None:
 
 @pytest.mark.ranks(2)
 def test_a_rank_that_is_late_finds_the_mismatch(rank: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(fsdp, "_WAIT_SECONDS", 0)
+    monkeypatch.setattr(fsdp_order, "_WAIT_SECONDS", 0)
     exchange = Exchange(Ring, RawDDPAdapter())
     layer = nn.Linear(3, 3)
     fully_shard(layer, mesh=world_mesh())
@@ -362,7 +362,7 @@ def shifted_losses(reference: Net, size: int) -> list[Tensor]:
 def test_frozen_layers_and_checkpoints_that_change_between_steps(
     rank: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(fsdp, "_COMPARED_PASSES", 1000)
+    monkeypatch.setattr(fsdp_order, "_COMPARED_PASSES", 1000)
     exchange = Exchange(Ring, RawDDPAdapter())
     for reentrant in (None, False, True):
         model = sharded_net()
@@ -429,7 +429,7 @@ def test_pipeline_stages_on_their_own_meshes(rank: int) -> None:
 @pytest.mark.slow
 @pytest.mark.ranks(2, 3)
 def test_ranks_that_join_in_different_steps(rank: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(fsdp, "_WAIT_SECONDS", 0.05)
+    monkeypatch.setattr(fsdp_order, "_WAIT_SECONDS", 0.05)
     exchange = Exchange(Ring, RawDDPAdapter())
     model = sharded_net()
     for step in range(4):
@@ -453,9 +453,9 @@ def test_only_the_first_passes_use_the_store(
         return mock.Mock(scope=lambda _: stores[-1])
 
     stores: list[mock.Mock] = []
-    walk = mock.Mock(wraps=fsdp._find_usages)
-    monkeypatch.setattr(fsdp, "run_store", count_requests)
-    monkeypatch.setattr(fsdp, "_find_usages", walk)
+    walk = mock.Mock(wraps=fsdp_order._find_usages)
+    monkeypatch.setattr(fsdp_order, "run_store", count_requests)
+    monkeypatch.setattr(fsdp_order, "_find_usages", walk)
     exchange = Exchange(Ring, RawDDPAdapter())
     mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("column", "row"))
     model = sharded_net(mesh if hybrid else None)
@@ -472,7 +472,7 @@ def test_only_the_first_passes_use_the_store(
 
 def use_store(store, rank, monkeypatch):
     checked = CheckedStore(store, rank, 2)
-    monkeypatch.setattr(fsdp, "run_store", lambda *_: mock.Mock(scope=lambda _: checked))
+    monkeypatch.setattr(fsdp_order, "run_store", lambda *_: mock.Mock(scope=lambda _: checked))
 
 
 @pytest.mark.slow
@@ -484,10 +484,10 @@ def test_training_goes_on_without_the_store(
     """The store never responds to rank 0, so rank 1 never hears from rank 0 either."""
     store = mock.Mock()
     store.compare_set.side_effect = dist.DistError if is_gone else lambda *_: Event().wait()
-    monkeypatch.setattr(fsdp, "_WAIT_SECONDS", 0.05)
+    monkeypatch.setattr(fsdp_order, "_WAIT_SECONDS", 0.05)
     if rank == 0:
         use_store(store, rank, monkeypatch)
-        monkeypatch.setattr(fsdp, "_TIMEOUT_SECONDS", 1)
+        monkeypatch.setattr(fsdp_order, "_TIMEOUT_SECONDS", 1)
     exchange = Exchange(Ring, RawDDPAdapter())
     model = sharded_net()
     for _ in range(3):

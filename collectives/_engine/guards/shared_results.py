@@ -30,18 +30,18 @@ from ..._utils.torch_internals import (
     backward_pass_id,
     inside_backward,
     is_plain_backward,
-    running_grad_call,
 )
+from ..._utils.torch_internals.frames import running_grad_call
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
     from ..communicator import Communicator
 
-COPYING_COLLECTIVES = ("all_reduce", "all_gather", "broadcast")  # All ranks get the same result.
+_COPYING_COLLECTIVES = ("all_reduce", "all_gather", "broadcast")  # All ranks get the same result.
 
 # The ranks that have the same value, each given as its global rank minus this process's.
-_Holders = frozenset[int]
+type _Holders = frozenset[int]
 _LOCAL: _Holders = frozenset()  # For a value that doesn't come from a collective.
 _COPIES = "collectives.copies"
 _SPLIT = "collectives.split"
@@ -52,7 +52,7 @@ _SEE_DOCS = see_docs("errors.md#same-loss")
 class Copies:
     """Records whether ``ranks`` all get the same results from the collective ``name``.
 
-    Any name that isn't in ``COPYING_COLLECTIVES`` marks a split.
+    Any name that isn't in ``_COPYING_COLLECTIVES`` marks a split.
     """
 
     _checked_pass = -1
@@ -63,7 +63,7 @@ class Copies:
         self.is_gather = name == "all_gather"
         self._communicator = communicator
         self._is_chained = is_chained
-        self._key = _COPIES if name in COPYING_COLLECTIVES else _SPLIT
+        self._key = _COPIES if name in _COPYING_COLLECTIVES else _SPLIT
         self._ranks = ranks
         self._thread = threading.current_thread()
 
@@ -122,9 +122,16 @@ def mark_split(
     Copies(communicator, "split", ranks, is_chained=False).mark([], results)
 
 
-def mark_compiled_copies(node: Any) -> None:
-    """Record that a compiled graph, whose inside we can't see, has one of these collectives."""
-    node.metadata[_COMPILED] = True
+def mark_counted_once(communicator: Communicator, result: Tensor) -> None:
+    """Record that ``result`` counts as if one rank had it, even if its terms came from copies."""
+    Copies(communicator, "all_reduce", [communicator.rank], is_chained=False).mark([], [result])
+    mark_split(communicator, [result])
+
+
+def mark_compiled_copies(name: str, node: Any) -> None:
+    """Record that a compiled graph, whose inside we can't see, has the operation ``name``."""
+    if name in _COPYING_COLLECTIVES:
+        node.metadata[_COMPILED] = True
 
 
 def count_copies(

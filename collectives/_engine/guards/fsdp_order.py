@@ -26,7 +26,7 @@ import os
 import time
 from collections import Counter, defaultdict
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, cast, override
 from weakref import WeakKeyDictionary
 
 import torch
@@ -65,7 +65,7 @@ _WAIT_SECONDS = 3.0
 _TIMEOUT_SECONDS = 5.0
 
 
-def check_fsdp2_in_backward(communicator: Communicator, loss: Tensor) -> Tensor:
+def check_in_backward(communicator: Communicator, loss: Tensor) -> Tensor:
     """Return ``loss``, or an alias of it that checks the FSDP2 modules' inputs during backward."""
     has_exchanged = communicator.activity.num_exchanges > 0
     if not has_exchanged or not loss.requires_grad or internals.forward_ad_active():
@@ -101,12 +101,14 @@ class _FSDP2Check(torch.autograd.Function):
     checked_pass = -1
 
     @staticmethod
+    @override
     def forward(ctx: Any, loss: Tensor, communicator: Communicator) -> Tensor:
         ctx.set_materialize_grads(False)
         ctx.communicator = communicator
         return loss.detach()  # Unlike a view, this may be modified in place.
 
     @staticmethod
+    @override
     def backward(ctx: Any, gradient: Tensor | None) -> tuple[Tensor | None, None]:
         # Only check once per pass. With nested joins, the outermost one runs first and sees the
         # largest part of the graph.

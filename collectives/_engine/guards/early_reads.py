@@ -14,20 +14,23 @@ import inspect
 import multiprocessing
 import traceback
 import zlib
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
-from .._utils.reporting import at_rank, see_docs
-from ..errors import ContextError
+import torch.distributed as dist
+
+from ..._utils.call_site import CallSite
+from ..._utils.duck_typing import is_instance
+from ..._utils.reporting import at_rank, see_docs
+from ...errors import ContextError
 
 if TYPE_CHECKING:
     from collections.abc import Collection
 
-    from .._runtime.context import Context
-
-type EarlyRead = tuple[str, str]  # The hook's name (or ""), and the line as "file:number".
+    from ..._runtime.context import Context
+    from ..endpoint import Endpoint
 
 LOADER_HOOKS = ("train_dataloader", "val_dataloader", "test_dataloader", "predict_dataloader")
-HOOKS = ("setup", "configure_model", *LOADER_HOOKS)
+_HOOKS = ("setup", "configure_model", *LOADER_HOOKS)
 _TRAINER_PACKAGES = ("lightning.pytorch.trainer.", "pytorch_lightning.trainer.")
 _HINTS = {
     "": (
@@ -51,7 +54,29 @@ def program_id() -> int:
     return zlib.crc32(multiprocessing.current_process().authkey)
 
 
-def find_hook() -> tuple[str, bool]:
+def record_read(endpoint: Endpoint, line: CallSite) -> None:
+    """Record a line that read the rank or size too early, or forget it if it got real values.
+
+    A read is stored as the hook's name (or "") and the line. The Exchange is attached again, so
+    that its adapter can raise the error when a run starts. The user may never make an exchange,
+    which is when we would otherwise raise it.
+    """
+    reads = endpoint.early_reads
+    if not endpoint.communicator.is_single_process:
+        if reads:
+            hook, _ = _find_hook()
+            endpoint.set_early_reads(reads - {(hook, str(line))})
+        return
+    # If there's a read outside the hooks, a multi-rank run will raise an error in any case.
+    if dist.is_initialized() or not all(hook for hook, _ in reads):
+        return
+    hook, is_called_again = _find_hook()
+    if not is_called_again:
+        endpoint.set_early_reads(reads | {(hook, str(line))})
+        endpoint.settings.adapter.attach(endpoint.owner())
+
+
+def _find_hook() -> tuple[str, bool]:
     """Return the hook that the caller runs in (or ""), and whether every run calls it anyway.
 
     Every run repeats its steps, and the hooks that the Trainer itself calls.
@@ -65,7 +90,7 @@ def find_hook() -> tuple[str, bool]:
         is_step = name == "forward" or name.endswith("_step")
         if is_step or frame.f_globals.get("__name__", "").startswith(_TRAINER_PACKAGES):
             return hook, True
-        if name in HOOKS:
+        if name in _HOOKS:
             hook = name
         elif name == "__init__" and callee == hook:
             hook = ""  # A constructor that calls a hook probably keeps the result.
@@ -73,15 +98,25 @@ def find_hook() -> tuple[str, bool]:
     return hook, False
 
 
-def check_early_reads(reads: set[EarlyRead], context: Context, awaited: Collection[str]) -> None:
-    """Raise a ContextError if ``reads`` got values that are wrong for ``context``.
+def check_settled_reads(endpoint: Endpoint, context: Context) -> None:
+    """Raise a ContextError for an early read, unless a running Trainer may still repeat it.
+
+    In that case, the adapter's callback checks again before the Trainer's first batch.
+    """
+    adapter: Any = endpoint.settings.adapter
+    has_trainer = is_instance(adapter, "LightningAdapter") and adapter.epoch() is not None
+    check_early_reads(endpoint, context, awaited=_HOOKS if has_trainer else ())
+
+
+def check_early_reads(endpoint: Endpoint, context: Context, awaited: Collection[str]) -> None:
+    """Raise a ContextError if an early read got values that are wrong for ``context``.
 
     Args:
-        reads: The early reads that haven't been repeated since the process group was created.
+        endpoint: Has the reads that haven't been repeated since the process group was created.
         context: The current ranks.
         awaited: The hooks that a Trainer may still call. Their reads are accepted for now.
     """
-    for hook, site in sorted(reads):
+    for hook, site in sorted(endpoint.early_reads):
         if hook not in awaited and context.size > 1:
             hint = _HINTS.get(hook, _EARLY_HOOK_HINT)
             raise ContextError(

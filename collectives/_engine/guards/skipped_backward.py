@@ -22,21 +22,22 @@ from typing import TYPE_CHECKING, Any
 from torch import Tensor
 from torch.utils.hooks import unserializable_hook
 
-from .._utils.autograd_graph import edges_without_tokens
-from .._utils.reporting import at_rank, see_docs
-from .._utils.torch_internals import (
+from ..._utils.autograd_graph import edges_without_tokens
+from ..._utils.reporting import at_rank, see_docs
+from ..._utils.torch_internals import (
     backward_has_inputs,
     forward_ad_active,
     inside_backward,
     saved_tensors_freed,
 )
-from ..errors import ExchangeError
+from ...errors import ExchangeError
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from .._protocol.description import Label
-    from .call import Call
+    from ..._protocol.description import Label
+    from ..call import Call
+    from ..gradient_flow import GradientFlow
 
 _WATCH = "collectives.watch"
 
@@ -44,23 +45,12 @@ _WATCH = "collectives.watch"
 def watch_backward(
     call: Call,
     label: Label | None,
+    flow: GradientFlow,
     tensors: Sequence[Tensor],
-    receives: Sequence[int],
     outputs: Sequence[Tensor | None],
-    *,
-    is_one_way: bool = False,
 ) -> None:
-    """Raise an error in any backward pass that reaches ``tensors`` but skips their exchange.
-
-    Args:
-        call: The exchange that was just added to the graph.
-        label: Its label, or ``None`` inside ``torch.func``.
-        tensors: Its inputs.
-        receives: The indices of the results whose gradients will be sent back.
-        outputs: The outputs of the autograd node that runs its backward.
-        is_one_way: See :class:`GradientFlow`. A native collective's ``receives`` don't show this.
-    """
-    if not _needs_watch(call, receives, is_one_way=is_one_way):
+    """Raise an error in any backward pass that reaches ``tensors`` but skips their exchange."""
+    if not _needs_watch(call, flow.receives, is_one_way=flow.is_one_way):
         return
     sent = [tensors[i] for i in call.routing.remote_sends if tensors[i].requires_grad]
     nodes = [x.grad_fn for x in outputs if x is not None and x.grad_fn is not None]
@@ -77,7 +67,7 @@ def watch_compiled_backward(call: Call, label: Label, node: Any) -> None:
 
 def _needs_watch(call: Call, receives: Sequence[int], *, is_one_way: bool = False) -> bool:
     plan = call.plan
-    if not is_one_way:
+    if not is_one_way:  # A native collective's receives don't show whether it's one-way.
         for j in receives:
             if plan.receives[j].peer not in (None, call.communicator.rank):
                 return False
@@ -132,7 +122,7 @@ class _Watch:
             # A loss that's logged after its backward pass has a freed graph.
             if watch is self or (watch and watch._is_active()) or saved_tensors_freed(node):
                 continue
-            # Like autograd_graph.protect, storing the edges makes it safe to free a deep graph.
+            # Like autograd_graph.walk_once, storing the edges makes it safe to free a deep graph.
             node.metadata[_WATCH] = (self, node.next_functions)
             stack += [parent for parent, _ in edges_without_tokens(node)]
         # The numel() check filters out the root token, which is empty.

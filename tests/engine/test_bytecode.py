@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from collectives._utils.bytecode import is_discarded, names_in_call
+from collectives._engine.guards.unused_results import is_discarded, names_in_call
 from collectives._utils.call_site import CallSite
 
 SCOPES = [

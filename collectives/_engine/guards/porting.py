@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Iterable
 
-from .reporting import Ranked, rank_error, see_docs
+from ..._utils.reporting import Ranked, rank_error, see_docs
 
 _USE_PERMUTE = (
     "Make the same call on both ranks instead: received = permute(x, [(src, dst)]). The receiver"

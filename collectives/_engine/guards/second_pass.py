@@ -3,6 +3,12 @@
 DDP averages the first backward pass after each forward pass. In a GAN, the discriminator's pass
 also runs through the generator's exchanges, so it reaches the generator's parameters with ``None``.
 If that pass retains the graph, DDP won't average the generator's own pass.
+
+Nothing leads from a parameter to its DDP wrapper, so we have to search the heap for it. That only
+happens when a second pass delivers gradients after the first one had none, and only once for a
+model without DDP. A global forward hook could record the wrappers instead, but it would slow down
+every module in the process. We could drop the search if PyTorch could tell us which DDP wrapper
+manages a parameter, or if DDP itself rejected gradients that it won't average.
 """
 
 from __future__ import annotations
@@ -10,16 +16,18 @@ from __future__ import annotations
 import gc
 from typing import TYPE_CHECKING, Any
 
-from torch import nn
+from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.weak import WeakIdKeyDictionary
 
-from ..._utils.autograd_graph import edges_without_tokens, walk
+from ..._utils.autograd_graph import edges_without_tokens, walk_once
 from ..._utils.reporting import rank_error, see_docs
 from ..._utils.torch_internals import active_ddp, ignored_by_ddp, is_plain_backward
 from ...errors import ExchangeError
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from ..call import Call
 
 # The parameters that we've already found not to belong to DDP.
@@ -27,16 +35,29 @@ _without_ddp = WeakIdKeyDictionary()
 _VISITED = "collectives.second_pass"
 
 
-def reject_if_under_ddp(call: Call, node: Any) -> None:
+def check_second_pass(
+    call: Call, node: Any, gradients: Sequence[Tensor | None], requires_grad: Sequence[bool]
+) -> None:
+    """Remember a pass in which an exchange got no gradients, and check any pass that follows it."""
+    for gradient in gradients:
+        if gradient is not None:
+            if hasattr(node, "had_no_gradient"):
+                _reject_if_under_ddp(call, node)
+            return
+    if any(requires_grad) and is_plain_backward():
+        node.had_no_gradient = True
+
+
+def _reject_if_under_ddp(call: Call, node: Any) -> None:
     """Raise an error if DDP manages any of the parameters behind an exchange's autograd node."""
     # Lightning runs manual_backward inside DDP's forward, and prepares DDP for each pass.
     if active_ddp() is not None or not is_plain_backward():
         return
-    leaves = [getattr(x, "variable", None) for x in walk([node], _edges_on_first_visit)]
+    nodes = walk_once([node], _VISITED, edges_without_tokens)
+    leaves = [getattr(x, "variable", None) for x in nodes]
     parameters = {x for x in leaves if isinstance(x, nn.Parameter) and x not in _without_ddp}
     if not parameters:
         return
-    # Nothing leads from a parameter to its wrapper, so we search the heap, once per model.
     wrappers = [x for x in gc.get_objects() if issubclass(type(x), DistributedDataParallel)]
     owners = [ddp for ddp in wrappers if _manages_any(ddp, parameters)]
     if not owners:
@@ -51,13 +72,6 @@ def reject_if_under_ddp(call: Call, node: Any) -> None:
             f" exchange.join(generator(x)). {see_docs('errors.md#multiple-backward-passes')}",
             kind=ExchangeError,
         )
-
-
-def _edges_on_first_visit(node: Any) -> list[tuple[Any, int]]:
-    if _VISITED in node.metadata:
-        return []
-    node.metadata[_VISITED] = node.next_functions  # Like autograd_graph.protect.
-    return edges_without_tokens(node)
 
 
 def _manages_any(ddp: DistributedDataParallel, parameters: set[nn.Parameter]) -> bool:

@@ -13,18 +13,18 @@ from typing import TYPE_CHECKING, Any
 import torch.distributed as dist
 from torch.utils.data import RandomSampler, SubsetRandomSampler, WeightedRandomSampler
 
-from .._engine.endpoint import find_endpoint
-from .._protocol.plan import find_group
-from .._utils.reporting import rank_error, see_docs
-from .._utils.torch_internals import assume_constant_result
-from ..errors import ExchangeMismatch
+from ..._protocol.plan import find_group
+from ..._utils.reporting import rank_error, see_docs
+from ..._utils.torch_internals import assume_constant_result
+from ...errors import ExchangeMismatch
+from ..endpoint import find_endpoint
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from .._engine.endpoint import Endpoint
-    from .._protocol.plan import Axis
-    from ..topology._group import Group
+    from ..._protocol.plan import Axis
+    from ...topology._group import Group
+    from ..endpoint import Endpoint
 
 _RANDOM_SAMPLERS = (RandomSampler, SubsetRandomSampler, WeightedRandomSampler)
 
