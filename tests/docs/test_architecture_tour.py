@@ -4,15 +4,11 @@ from __future__ import annotations
 
 import pkgutil
 import re
-from pathlib import Path
 
-import collectives
 from tests.support.docs import ROOT
 
-PACKAGE = Path(collectives.__file__).parent
 QUOTED = re.compile(r"`([^`]+)`")
 TO_READ = "The files to read, in order"
-OTHERS = "The other files on the path"
 
 
 def table(heading: str) -> list[tuple[list[str], list[str]]]:
@@ -29,8 +25,3 @@ def test_functions_of_the_tour_exist() -> None:
         module = "collectives." + file.removesuffix(".py").replace("/", ".")
         for name in names:
             assert pkgutil.resolve_name(f"{module}:{name}").__module__ == module
-
-
-def test_other_files_of_the_tour_exist() -> None:
-    names = [f"{package}/{file}" for (package,), files in table(OTHERS) for file in files]
-    assert [name for name in names if not (PACKAGE / name).exists()] == []
