@@ -256,7 +256,10 @@ def _describe(leaf: object) -> str:
 def _map_leaves[T](
     function: Callable[[object], object], tree: T, is_leaf: Callable[[object], bool] | None = None
 ) -> T:
-    """Like ``tree_map``, but also recurse into unregistered mappings such as ``BatchEncoding``."""
+    """Like ``tree_map``, but also recurse into unregistered mappings such as ``BatchEncoding``.
+
+    Each mapping keeps its type, because the encoder may read its items as attributes.
+    """
 
     def visit(leaf: object) -> object:
         if not isinstance(leaf, Mapping):
