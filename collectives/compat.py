@@ -17,22 +17,19 @@ A single process without a process group can exchange with itself as rank 0.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, cast
+from typing import cast
 
 import torch
 from torch import Tensor
 from torch import distributed as dist
+from torch.distributed import ProcessGroup
 
 from ._group_exchanges import find_exchange
 from ._operations.pytrees.send import send_trees
 from ._protocol.plan import Plan, Transfer
 from ._utils.compiler import specialize
 from ._utils.reporting import rank_error
-
-if TYPE_CHECKING:
-    from torch.distributed import ProcessGroup
-
-    from .exchange import Exchange
+from .exchange import Exchange
 
 __all__ = [
     "neighbour_exchange",

@@ -10,11 +10,11 @@ from torch.utils.data import get_worker_info
 
 from ..topology import Topology
 from . import guards
+from .endpoint import Endpoint
 
 if TYPE_CHECKING:
     from .._runtime.context import Context
     from .communicator import Communicator
-    from .endpoint import Endpoint
 
 TopologyT_co = TypeVar("TopologyT_co", bound=Topology, default=Topology, covariant=True)
 

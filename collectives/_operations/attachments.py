@@ -16,29 +16,25 @@ import struct
 import zlib
 from io import BytesIO
 from operator import itemgetter
-from typing import TYPE_CHECKING
 
 import torch
+from torch import Tensor
 
 from .._engine.arguments import are_materialized
+from .._engine.base import ExchangeBase
 from .._protocol.transport import memory_of
 from .._utils.torch_internals import forward_ad_active, is_plain_eager
 from .._utils.torch_internals.frames import current_reentrant_checkpoint
+from ..topology._group import Group
 from .host_values import (
     MAX_MESSAGE_BYTES,
+    CallKey,
     gather_bytes,
     is_small_group,
     reject_metadata,
     swap_bytes,
 )
-
-if TYPE_CHECKING:
-    from torch import Tensor
-
-    from .._engine.base import ExchangeBase
-    from ..topology._group import Group
-    from .host_values import CallKey
-    from .primitives import Chunks, Leaves
+from .primitives import Chunks, Leaves
 
 MAX_ATTACHED_BYTES = 128 * 1024  # For each rank. Above this, the extra copies take too long.
 _HEADER = struct.Struct("<?BII")

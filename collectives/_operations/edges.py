@@ -6,12 +6,13 @@ import math
 import operator
 from collections.abc import Sequence
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
 
+from .._engine.base import ExchangeBase
 from .._engine.endpoint import Endpoint, find_endpoint
 from .._protocol.messages import differentiable
 from .._protocol.plan import Plan, Transfer, plan_edges
@@ -21,21 +22,16 @@ from .._utils.reporting import rank_error
 from .._utils.torch_internals import assume_constant_result
 from .._utils.values import Arguments, format_arguments
 from ..errors import TopologyError
-from ..topology import Schedule
+from ..topology import Schedule, Topology
 from ..topology.graph import check_int
 from ..topology.mesh import Cartesian
 from .algorithms import transposed
 from .pytrees.flatten import flatten, unflatten
-from .pytrees.send import send_trees
+from .pytrees.send import Shapes, send_trees
 
-if TYPE_CHECKING:
-    from .._engine.base import ExchangeBase
-    from ..topology import Topology
-    from .pytrees.send import Shapes
-
-
-Weights = tuple[float, ...]  # This rank's own mixing weight, followed by one per incoming edge.
-_WeightedPlan = tuple[Plan, Weights]
+# This rank's own mixing weight, followed by one per incoming edge.
+type Weights = tuple[float, ...]
+type _WeightedPlan = tuple[Plan, Weights]
 
 
 def plan_and_weights(self: ExchangeBase, operation: str, step: int | None) -> _WeightedPlan:

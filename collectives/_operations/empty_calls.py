@@ -8,21 +8,15 @@ exchange, which also works in compiled code and in a CUDA graph.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
 
 import torch
+from torch import Tensor
 
 from .._engine.autograd.communicate import communicate
 from .._engine.autograd.dry_run import is_dry_run
-from .._protocol.plan import spec_of
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from torch import Tensor
-
-    from .._engine.base import ExchangeBase
-    from .._protocol.plan import Plan
+from .._engine.base import ExchangeBase
+from .._protocol.plan import Plan, spec_of
 
 
 def compare_empty_call(exchange: ExchangeBase, plan: Plan, inputs: Sequence[Tensor] = ()) -> None:

@@ -6,7 +6,6 @@ import zlib
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
 from itertools import chain
-from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor
@@ -15,6 +14,7 @@ from torch.nn import Module
 from torch.nn.parallel import DistributedDataParallel
 
 from .._engine.arguments import validate_tensor
+from .._engine.base import ExchangeBase
 from .._engine.entry_points import short_traceback
 from .._protocol.messages import differentiable
 from .._protocol.traits import Traits
@@ -23,17 +23,14 @@ from .._utils.precision import cat, widest_float
 from .._utils.reporting import rank_error, see_docs
 from .._utils.values import Arguments, format_arguments
 from ..errors import TopologyError
+from ..topology import Topology
 from ..topology.graph import WEIGHT_TOLERANCE
 from .collective import all_gather, all_to_all
+from .edges import Weights, check_floating, check_stride, plan_step, send_to_all, weighted_sum
 from .host_values import CallKey, gather_integers
 
-if TYPE_CHECKING:
-    from .._engine.base import ExchangeBase
-    from ..topology import Topology
-from .edges import Weights, check_floating, check_stride, plan_step, send_to_all, weighted_sum
-
-_Params = Module | Iterable[Tensor]
-_Groups = Sequence[Sequence[Tensor]]  # The parameters, grouped by dtype.
+type _Params = Module | Iterable[Tensor]
+type _Groups = Sequence[Sequence[Tensor]]  # The parameters, grouped by dtype.
 _CHUNK_NUMEL = 2**22  # Limits the size of the float32 temporaries in gossip_.
 
 

@@ -15,15 +15,18 @@ import json
 import math
 import struct
 from collections import Counter, defaultdict
+from collections.abc import Sequence
 from functools import lru_cache
 from itertools import accumulate, pairwise
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 
 from .._engine import request
 from .._engine.arguments import MAX_DIMS
+from .._engine.base import ExchangeBase
 from .._engine.byte_strings import send_in_envelopes
 from .._engine.call import prepare_call
 from .._protocol.dissemination import dissemination
@@ -34,17 +37,8 @@ from .._utils.memory import total_memory
 from .._utils.reporting import at_rank, rank_error
 from .._utils.torch_internals import disable_transforms
 from .._utils.values import Arguments, format_call
-from ..errors import ExchangeError
-from ..topology._group import full_group
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from numpy.typing import NDArray
-
-    from .._engine.base import ExchangeBase
-    from ..errors import CollectivesError
-    from ..topology._group import Group
+from ..errors import CollectivesError, ExchangeError
+from ..topology._group import Group, full_group
 
 MAX_MESSAGE_BYTES = 40 << 20  # Size limit for one pytree's description and Python values.
 _CPU = torch.device("cpu")

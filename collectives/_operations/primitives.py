@@ -18,28 +18,25 @@ that exchange and returns the results. For a synchronous call, the exchange is a
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor
 
 from .._engine.autograd.asynchronous import start_communicate
 from .._engine.autograd.communicate import communicate
+from .._engine.endpoint import Endpoint
 from .._protocol.plan import Native, Plan, Spec, Transfer, axis_ranks, spec_of
 from .._utils.compiler import cached_unless_compiling
 from .._utils.torch_internals import transforms_active
-
-if TYPE_CHECKING:
-    from .._engine.endpoint import Endpoint
-    from ..topology._group import Group
-    from .host_values import CallKey
+from ..topology._group import Group
+from .host_values import CallKey
 
 type WaitFn[T] = Callable[[], T]
-Leaves = Sequence[Tensor]
-Specs = Sequence[Spec]
-Lengths = Sequence[Sequence[int]]
-Chunks = Sequence[Leaves]
-ChunkSpecs = Sequence[Specs]
+type Leaves = Sequence[Tensor]
+type Specs = Sequence[Spec]
+type Lengths = Sequence[Sequence[int]]
+type Chunks = Sequence[Leaves]
+type ChunkSpecs = Sequence[Specs]
 
 
 class Primitives:

@@ -14,18 +14,14 @@ its path to that rank, and no other rank receives more than half of the blocks.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from torch import Tensor
 
 from .._engine.autograd.communicate import communicate
+from .._engine.base import ExchangeBase
 from .._protocol.plan import Plan, Transfer
 from .._utils.precision import cat
 from .host_values import CallKey, check_allocation, gather_integers
 from .primitives import resized
-
-if TYPE_CHECKING:
-    from torch import Tensor
-
-    from .._engine.base import ExchangeBase
 
 
 def relay_gather(exchange: ExchangeBase, name: str, x: Tensor, dst: int | None) -> Tensor:

@@ -12,9 +12,10 @@ triangles. Packing turns them into one causal call on tokens 0 to 8, with sequen
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import lru_cache
 from itertools import batched, pairwise
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -24,9 +25,6 @@ from .._utils.capture import upload
 from .._utils.torch_internals import disable_dispatch_modes
 from ._attention_kernels import PackedLengths, as_batch, tokens_first
 from ._attention_tiles import MaskPattern, Tile, TileMask, plan_tiles
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 # A small cache is enough, since all layers in a step share a few plans, one per kind of mask.
 _CACHED_PLANS = 16

@@ -2,22 +2,18 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
+from ._attention_kernels import UNFUSED, Kernel, PackedLengths, Tensors, packed_kernel
 from ._self_check import passes_self_check
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from ._attention_kernels import Tensors
-
-    # Maps each result's name to its actual and expected values.
-    Results = dict[str, tuple[Tensor, Tensor]]
-from ._attention_kernels import UNFUSED, Kernel, PackedLengths, packed_kernel
+# Maps each result's name to its actual and expected values.
+type Results = dict[str, tuple[Tensor, Tensor]]
 
 # The (query count, key count) of each test sequence, keyed by is_causal. The counts deliberately
 # aren't multiples of any block size.

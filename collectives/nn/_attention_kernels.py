@@ -13,9 +13,10 @@ operators behind ``scaled_dot_product_attention``.
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import accumulate
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -24,11 +25,9 @@ from torch.nn.functional import pad
 from .._utils.capture import upload
 from .._utils.torch_internals import sdpa_operators
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
+type Tensors = Sequence[Tensor]
+type KernelFunction = Callable[..., Tensors]
 
-    Tensors = Sequence[Tensor]
-    KernelFunction = Callable[..., Tensors]
 
 _QUERY_CHUNK = 128  # The unfused kernel materializes the scores of this many queries at a time.
 _LSE_ALIGNMENT = 32  # CUDA's memory-efficient kernel pads lse to a multiple of this length.

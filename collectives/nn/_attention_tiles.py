@@ -17,17 +17,15 @@ and 7. Its queries need one triangle for its own keys and one rectangle for rank
 from __future__ import annotations
 
 from collections import defaultdict
-from typing import TYPE_CHECKING, Literal, NamedTuple
+from collections.abc import Iterator, Sequence
+from typing import Literal, NamedTuple
 
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+from torch import Tensor
 
-    from torch import Tensor
-
-TileMask = Literal["full", "lower", "upper"]
+type TileMask = Literal["full", "lower", "upper"]
 # Run-length encoded IDs, as (ID, length) pairs. E.g. 5, 5, 5, -1 becomes (5, 3), (-1, 1).
-Runs = tuple[tuple[int, int], ...]
-Documents = tuple[Runs, ...]  # The runs of each sample.
+type Runs = tuple[tuple[int, int], ...]
+type Documents = tuple[Runs, ...]  # The runs of each sample.
 
 
 class MaskPattern(NamedTuple):

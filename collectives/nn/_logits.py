@@ -25,8 +25,9 @@ Under forward-mode AD, the forward code avoids in-place operations, because the 
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import reduce
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple, override
 
 import torch
 from torch import Tensor
@@ -36,11 +37,8 @@ from .._utils.compiler import disable_compile, is_tracing
 from .._utils.precision import upcast, without_autocast
 from .._utils.torch_internals import dispatch_modes_active, forward_ad_active, transforms_active
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-Tensors = tuple[Tensor, ...]
-Gradients = tuple[Tensor | None, ...]
+type Tensors = tuple[Tensor, ...]
+type Gradients = tuple[Tensor | None, ...]
 
 _LOGITS_PER_TILE = 2**24  # 64 MiB in float32.
 _MIN_COLUMNS_PER_TILE = 128  # Every tile reads all rows, so narrower tiles would be slow.
@@ -262,6 +260,7 @@ class _Softmax(torch.autograd.Function):
     """
 
     @staticmethod
+    @override
     def forward(
         ctx: Any, rows: Tensor, columns: Tensor, logits: Logits, num_columns: int
     ) -> Tensors:
@@ -275,6 +274,7 @@ class _Softmax(torch.autograd.Function):
         return tuple(sums)
 
     @staticmethod
+    @override
     @disable_compile
     def backward(ctx: Any, *grads: Any) -> Gradients:
         if all(grad is None for grad in grads):
@@ -359,6 +359,7 @@ def _negate_positives(tile: Logits, x: Tensor) -> Tensor:
 
 class _Sigmoid(torch.autograd.Function):
     @staticmethod
+    @override
     def forward(ctx: Any, rows: Tensor, columns: Tensor, logits: Logits, bias: Tensor) -> Tensor:
         total, signed = _sum_sigmoid(logits, bias)
         ctx.offset = logits.offset
@@ -367,6 +368,7 @@ class _Sigmoid(torch.autograd.Function):
         return total
 
     @staticmethod
+    @override
     @disable_compile
     def backward(ctx: Any, grad: Tensor | None) -> Gradients:
         if grad is None:

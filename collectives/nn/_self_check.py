@@ -8,7 +8,7 @@ it fails, the caller falls back to a slower kernel, so the results are still cor
 from __future__ import annotations
 
 import warnings
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Mapping
 
 import torch
 from torch import Tensor
@@ -17,11 +17,9 @@ from .._utils.capture import is_capturing
 from .._utils.torch_internals import disable_dispatch_modes
 from ..errors import KernelWarning
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+# Returns a mapping from each result's name to its actual and expected values.
+type Comparison = Callable[[], Mapping[str, tuple[Tensor, Tensor]]]
 
-    # Returns a mapping from each result's name to its actual and expected values.
-    Comparison = Callable[[], Mapping[str, tuple[Tensor, Tensor]]]
 
 # Rounding causes relative errors around the dtype's epsilon, while bugs cause errors close to 1.
 _TOLERANCE_IN_EPSILONS = 4

@@ -8,10 +8,10 @@ of this module handles the cases that checkpointing alone would get wrong.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from contextlib import ExitStack, nullcontext
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from functools import partial
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast, override
 
 import torch
 from torch import Tensor, nn
@@ -23,11 +23,6 @@ from .._utils.compiler import disable_compile
 from .._utils.rng import RandomStates
 from .._utils.torch_internals import pytree
 from ._gradient_cache_checks import EncoderChecker, cache_error, hook_module_calls
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-    from contextlib import AbstractContextManager
-
 
 # Arguments of these types can't contain per-sample values, so they're never split.
 _UNBATCHED_TYPES = (type(None), int, float, str, torch.dtype, torch.device, nn.Module)
@@ -324,10 +319,12 @@ class _ChunkedModule(nn.Module):
         self._module = module
         self._chunk_size = chunk_size
 
+    @override
     def named_modules(self, *args: Any, **kwargs: Any) -> Any:
         """Preserve the original layer names, since DDP picks the buffers to broadcast by name."""
         return self._module.named_modules(*args, **kwargs)
 
+    @override
     @disable_compile
     def forward(self, /, *args: object, **kwargs: object) -> object:
         return _run_chunks(self._module, self._chunk_size, args, kwargs)

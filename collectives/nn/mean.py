@@ -2,20 +2,15 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import torch
 from torch import Tensor
 
-from .._group_exchanges import check_exchange_or_group, find_exchange
+from .._group_exchanges import GroupOrMesh, check_exchange_or_group, find_exchange
+from .._operations.collective_call import Axes
 from .._utils.precision import HALF_DTYPES
 from .._utils.reporting import describe_argument, rank_error, see_docs
+from ..exchange import Exchange
 from ..topology.mesh import reject_axis_numbers
-
-if TYPE_CHECKING:
-    from .._group_exchanges import GroupOrMesh
-    from .._operations.collective_call import Axes
-    from ..exchange import Exchange
 
 _NAME = "global_mean"
 

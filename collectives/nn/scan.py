@@ -2,23 +2,17 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import torch
+from torch import Tensor
 
 from .._engine.entry_points import short_traceback
 from .._engine.guards import check_same_samples
 from .._operations.pytrees.send import send_trees
-from .._protocol.plan import Plan, Transfer, axis_ranks, find_group
+from .._protocol.plan import Axis, Plan, Transfer, axis_ranks, find_group
 from .._protocol.traits import Traits
 from .._utils.precision import upcast, with_dtypes
 from .._utils.values import format_arguments
-
-if TYPE_CHECKING:
-    from torch import Tensor
-
-    from .._protocol.plan import Axis
-    from ..exchange import Exchange
+from ..exchange import Exchange
 
 
 @Traits(uses_every_input="always")

@@ -6,12 +6,12 @@ from functools import partial
 from typing import TYPE_CHECKING, cast
 
 import torch
+from torch import Tensor
 
 from .._utils.duck_typing import is_instance
 from ..errors import ArgumentError
 
 if TYPE_CHECKING:
-    from torch import Tensor
     from torch.distributed.tensor import DTensor
 
 

@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, cast
+from typing import cast
 
-from .mesh import index_of_axis
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from .graph import Topology
-    from .mesh import Cartesian
+from .graph import Topology
+from .mesh import Cartesian, index_of_axis
 
 
 @dataclass(frozen=True)

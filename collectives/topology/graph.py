@@ -12,21 +12,25 @@ from math import inf
 from typing import TYPE_CHECKING, Any, ClassVar, SupportsFloat, SupportsIndex
 
 import numpy as np
+from numpy.typing import NDArray
 
 from ..errors import TopologyError
 from ._plot import plot_edges
 
 if TYPE_CHECKING:
+    import matplotlib.axes
     import networkx
-    from matplotlib.axes import Axes
-    from networkx import MultiDiGraph
-    from numpy.typing import NDArray
 
-Edges = tuple[tuple[int, int], ...]
-Weights = tuple[float, ...]
+# These aliases are evaluated lazily, so get_type_hints doesn't need the optional packages.
+type Axes = matplotlib.axes.Axes
+type NetworkxGraph = networkx.Graph[Any]
+type MultiDiGraph = networkx.MultiDiGraph[int]
+
+type Edges = tuple[tuple[int, int], ...]
+type Weights = tuple[float, ...]
 # LightningCLI only parses a number if the annotation includes the built-in type.
-Integer = int | SupportsIndex
-Real = float | SupportsFloat
+type Integer = int | SupportsIndex
+type Real = float | SupportsFloat
 WEIGHT_TOLERANCE = 1e-9  # The tolerance for weights that must sum to 1.
 
 
@@ -100,7 +104,7 @@ class Topology(ABC):
         gap = round(1 - second_largest, 12)  # Round so that a zero gap comes out as exactly 0.
         return gap + 0.0  # This turns -0.0 into 0.0.
 
-    def to_networkx(self) -> MultiDiGraph[int]:
+    def to_networkx(self) -> MultiDiGraph:
         """Convert the topology to a ``networkx.MultiDiGraph``. Requires networkx.
 
         Each edge is keyed by its index and has a ``weight`` attribute. Each node has a
@@ -319,7 +323,7 @@ class Graph(Topology):
         return _circulant(size, hops, name=f"Graph.complete({size})")
 
     @staticmethod
-    def from_networkx(network: networkx.Graph[Any], *, weight: str | None = None) -> Graph:
+    def from_networkx(network: NetworkxGraph, *, weight: str | None = None) -> Graph:
         """Convert a networkx graph whose nodes are the integers 0 to ``size - 1``.
 
         Args:

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, NoReturn, SupportsIndex
+from typing import NoReturn, SupportsIndex
 
 import numpy as np
+from numpy.typing import NDArray
 
 from ..errors import TopologyError
 from .graph import (
@@ -18,9 +19,6 @@ from .graph import (
     powers_of_two,
     shifted_edges,
 )
-
-if TYPE_CHECKING:
-    from numpy.typing import NDArray
 
 
 class Schedule(Topology):
