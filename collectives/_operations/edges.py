@@ -127,12 +127,10 @@ def _plan_graph(topology: Topology, rank: int, operation: str) -> _WeightedPlan:
 
     graph = topology.to_graph()
     edge_weights, self_weights = graph._all_weights()
-    weights = [self_weights[rank]]
-    for (_, destination), weight in zip(graph.edges, edge_weights, strict=True):
-        if destination == rank:
-            weights.append(weight)
     plan = plan_edges(operation, rank, graph.edges)
-    return plan, tuple(weights)
+    # An edge's channel is its index.
+    incoming_weights = [edge_weights[receive.channel] for receive in plan.receives]
+    return plan, (self_weights[rank], *incoming_weights)
 
 
 def _plan_mesh(mesh: Cartesian, rank: int, operation: str) -> _WeightedPlan:

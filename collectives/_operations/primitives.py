@@ -125,12 +125,12 @@ class Primitives:
             return self.send(outgoing, incoming)
         return self.send(outgoing, incoming, aliased_passes=2 if are_split else 1)
 
-    def ring_step(self, leaves: Leaves, expected: Specs) -> Leaves:
-        """Send to the next rank in the group and receive from the previous one."""
-        outgoing = [(self.position + 1, leaves)]
-        incoming = [(self.position - 1, expected)]
-        (received,) = self.send(outgoing, incoming)()
-        return received
+    def compare_shapes(self, leaves: Leaves) -> None:
+        """Compare the leaves' shapes with the next rank's, by sending it empty tensors."""
+        empty = [x.new_empty((0, *x.shape), dtype=torch.uint8) for x in leaves]
+        outgoing = [(self.position + 1, empty)]
+        incoming = [(self.position - 1, specs_of(empty))]
+        self.send(outgoing, incoming)()
 
     def to_root(
         self, root: int, leaves: Leaves, expected: ChunkSpecs, non_root_specs: Specs

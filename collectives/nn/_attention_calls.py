@@ -90,22 +90,20 @@ def plan_calls(
             calls' indices are copied to the device on this stream, so it isn't safe to use them on
             any other.
     """
-    plan = []
+    tiles_by_block = plan_tiles(pattern)
     if pack_stream is None:
-        for tiles in plan_tiles(pattern):
-            calls = [_single_call(tile) for tile in tiles]
-            plan.append(calls)
-        return plan
+        return [[_single_call(tile) for tile in tiles] for tiles in tiles_by_block]
 
     device = pack_stream.device
     token_count = batch_size * pattern.lengths[pattern.position]
     max_sequences = token_count // _TOKENS_PER_SEQUENCE
     max_sequences = max(max_sequences, _MIN_SEQUENCE_LIMIT)
     max_sequences = min(max_sequences, _MAX_SEQUENCE_LIMIT)
+    plan = []
     # Packing copies indices to the device. Hide those copies from selective checkpointing, which
     # would expect them again during recomputation, when the plan is already cached.
     with disable_dispatch_modes():
-        for tiles in plan_tiles(pattern):
+        for tiles in tiles_by_block:
             packs = _find_packs(tiles, batch_size, max_sequences)
             calls = [_packed_call(pack, batch_size, device) for pack in packs]
             plan.append(calls)

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, nullcontext
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, cast, override
 
@@ -155,27 +156,22 @@ def _run_chunks[T](
     return _replace_batched_tensors(cast("T", outputs[0]), concatenated)
 
 
+@dataclass(eq=False)
 class _Chunk:
     """The checkpointed function for one chunk. It runs once in forward and again in backward."""
 
-    def __init__(
-        self,
-        encoder: Callable[..., object],
-        inputs: tuple[tuple[Any, ...], dict[str, Any]],
-        checker: EncoderChecker,
-    ) -> None:
-        self._encoder = encoder
-        self._inputs = inputs
-        self._checker = checker
-        self._first_outputs: dict[int, Tensor] | None = None
+    encoder: Callable[..., object]
+    inputs: tuple[tuple[Any, ...], dict[str, Any]]
+    checker: EncoderChecker
+    first_outputs: dict[int, Tensor] | None = None
 
     def __call__(self, *chunk: Tensor) -> object:
         output = self._encode(chunk)
         tensors = _batched_tensors(output)
-        if self._first_outputs is None:
-            self._first_outputs = self._checker.outputs_to_compare(tensors)
+        if self.first_outputs is None:
+            self.first_outputs = self.checker.outputs_to_compare(tensors)
         else:
-            self._checker.check_outputs(self._first_outputs, tensors)
+            self.checker.check_outputs(self.first_outputs, tensors)
         return output
 
     def _encode(self, chunk: Sequence[Tensor]) -> object:
@@ -183,8 +179,8 @@ class _Chunk:
         # Clone the inputs, since the encoder may modify them and the second pass needs the
         # originals.
         copies = [tensor.clone() for tensor in chunk]
-        args, kwargs = _replace_batched_tensors(self._inputs, copies)
-        output = self._encoder(*args, **kwargs)
+        args, kwargs = _replace_batched_tensors(self.inputs, copies)
+        output = self.encoder(*args, **kwargs)
         return _map_leaves(partial(_copy_output, rows=len(chunk[0])), output)
 
 

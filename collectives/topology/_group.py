@@ -72,10 +72,7 @@ def group_along(
     # For each axis, expand every rank found so far into the full line of ranks along that axis. For
     # rank 4 in a 2 x 3 mesh, the first axis gives [1, 4], and the second gives [0, 1, 2, 3, 4, 5].
     for index in indices:
-        lines: list[int] = []
-        for member in ranks:
-            lines.extend(mesh.along(member, index))
-        ranks = lines
+        ranks = [peer for member in ranks for peer in mesh.along(member, index)]
     position = ranks.index(rank)
     return Group(topology, axes=tuple(indices), ranks=tuple(ranks), position=position)
 

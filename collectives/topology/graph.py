@@ -285,8 +285,8 @@ class Graph(Topology):
         self,
         size: int,
         edges: Iterable[tuple[int, int]],
-        weights: Iterable[float] | None = None,
-        self_weights: Iterable[float] | None = None,
+        weights: Iterable[float] | None,
+        self_weights: Iterable[float] | None,
     ) -> None:
         """Initialize the fields without validating them."""
         edges = tuple(edges)
@@ -476,11 +476,7 @@ def powers_of_two(size: int) -> list[int]:
 
 def shifted_edges(size: int, hop: int) -> list[tuple[int, int]]:
     """Return an edge from every rank to ``rank + hop``, wrapping around."""
-    edges = []
-    for rank in range(size):
-        destination = (rank + hop) % size
-        edges.append((rank, destination))
-    return edges
+    return [(rank, (rank + hop) % size) for rank in range(size)]
 
 
 def _circulant(size: int, hops: Iterable[int], name: str) -> Graph:
@@ -512,10 +508,10 @@ def _check_edges(edges: Sequence[Sequence[SupportsIndex]], size: int) -> Edges:
 def _check_weights(name: str, values: Sequence[SupportsFloat], count: int) -> Weights:
     given = check_sequence("Graph", name, values)
     try:
-        weights = tuple(float(value) for value in given)
+        weights = tuple(map(float, given))
     except TypeError, ValueError:
         weights = (math.nan,)  # The check below rejects NaN.
-    are_finite = all(math.isfinite(weight) for weight in weights)
+    are_finite = all(map(math.isfinite, weights))
     if len(weights) != count or not are_finite:
         raise TopologyError(f"Graph: {name} must be {count} finite numbers, got {values!r}")
     return weights

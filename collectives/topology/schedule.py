@@ -57,10 +57,11 @@ class Schedule(Topology):
             topologies: One or more graphs, meshes or rings of the same size.
         """
         given: tuple[object, ...] = check_sequence("Schedule.cycle", "topologies", topologies)
-        graphs = []
-        for topology in given:
-            if isinstance(topology, Topology) and not isinstance(topology, Schedule):
-                graphs.append(topology.to_graph())  # noqa: PERF401
+        graphs = [
+            topology.to_graph()
+            for topology in given
+            if isinstance(topology, Topology) and not isinstance(topology, Schedule)
+        ]
         has_invalid = len(graphs) != len(given)
         if not graphs or has_invalid:
             raise TopologyError(
@@ -106,7 +107,7 @@ class Schedule(Topology):
 
     def reverse(self) -> Schedule:
         """Return the schedule with the edges of every step reversed."""
-        reversed_graphs = tuple(graph.reverse() for graph in self.graphs)
+        reversed_graphs = [graph.reverse() for graph in self.graphs]
         return Schedule(self.size, graphs=reversed_graphs)
 
     def mixing_matrix(self) -> NDArray[np.float64]:
