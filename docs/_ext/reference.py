@@ -6,11 +6,12 @@ import ast
 import inspect
 import re
 import sys
+from annotationlib import Format, call_evaluate_function
 from contextlib import suppress
 from functools import cache
 from importlib.util import resolve_name
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, TypeVar, get_type_hints
+from typing import TYPE_CHECKING, TypeAliasType, TypeVar, get_type_hints
 
 from docutils import nodes
 from sphinx import addnodes
@@ -36,6 +37,7 @@ SPELLINGS = {
     r"Callable\[\[\.\.\.\]": "Callable[...",
     r"~torch\.device": "torch.device",
     r"~networkx\.[a-z.]+": "networkx.",  # Keep the prefix, since we also have a Graph class.
+    r"NetworkxGraph": "networkx.Graph",
     r"~?numpy\.ndarray\[.*\]": "numpy.ndarray",
     r"_LightningTrainer": "_Trainer",
     r"~adapters\.\w+\._": "",  # Show a protocol like _Fabric as the class it describes.
@@ -62,6 +64,9 @@ def _names_for_annotations(module_name: str) -> dict[str, object]:
     for name, value in names.items():
         if isinstance(value, TypeVar) and isinstance(value.__bound__, type):
             names[name] = value.__bound__
+    # Sphinx would show Received[R, L] as just Received. Without these names, it stays as written.
+    for parameter in collectives.Received.__type_params__:
+        names.pop(parameter.__name__, None)
     return names
 
 
@@ -77,13 +82,25 @@ def _execute(line: ast.stmt, names: dict[str, object], package: str | None) -> N
                 names[alias.name] = _names_for_annotations(other_module)[alias.name]
 
 
+def _evaluate(annotation: object, module_name: str) -> object:
+    """Evaluate an annotation, replacing each ``type`` alias with its definition."""
+    names = dict(_names_for_annotations(module_name))
+    for name in re.findall(r"(?<![\w.])\w+", str(annotation)):
+        alias = names.get(name)
+        if isinstance(alias, TypeAliasType) and not alias.__type_params__:
+            # Don't use __value__, which can't see the names that only exist for type checkers.
+            definition = call_evaluate_function(alias.evaluate_value, Format.STRING)
+            names[name] = _evaluate(definition, str(alias.__module__))
+    holder = SimpleNamespace(__annotations__={"value": annotation})
+    return get_type_hints(holder, names)["value"]
+
+
 def _format_type(annotation: object, module_name: str) -> str:
     """Expand the aliases in an annotation, and format it so that Sphinx can link the types."""
     if annotation is inspect.Signature.empty:
         return ""
-    holder = SimpleNamespace(__annotations__={"value": annotation})
     with suppress(NameError, TypeError):  # If it can't be evaluated at runtime, leave it as is.
-        annotation = get_type_hints(holder, _names_for_annotations(module_name))["value"]
+        annotation = _evaluate(annotation, module_name)
     text = stringify_annotation(annotation, "smart")
     for pattern, replacement in SPELLINGS.items():
         text = re.sub(pattern, replacement, text)
