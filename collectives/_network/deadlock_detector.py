@@ -43,6 +43,7 @@ from .._protocol.records import (
     malformed,
     parse,
 )
+from .._runtime.polling import poll_until
 from .._runtime.settings import stall_seconds
 from .._runtime.timeouts import reply_timeout, start_daemon
 from ..errors import MalformedRecord
@@ -172,12 +173,10 @@ class DeadlockDetector:
             return
         # Allow enough time for a waiting rank to stall and then make a few requests.
         seconds = stall_seconds() + reply_timeout(2 * self.health.round_trip)
-        deadline = time.monotonic() + seconds
-        while time.monotonic() < deadline:
+        for _ in poll_until(time.monotonic() + seconds, _READERS_POLL_INTERVAL):
             readers = self.health.attempt(partial(self._store.increment, _READERS, 0))
             if readers is None or readers >= self._size:
                 return
-            time.sleep(_READERS_POLL_INTERVAL)
 
     def peer_status(self, wait: Wait) -> Status:
         """Return the status of the peer in ``wait``, as of the last poll. Never blocks."""

@@ -27,7 +27,8 @@ from functools import partial
 import torch
 import torch.distributed as dist
 
-from .._runtime.store import poll_intervals, torchrun_hosts_store
+from .._runtime.polling import poll_intervals
+from .._runtime.store import torchrun_hosts_store
 from .._utils.torch_internals import process_groups
 from .store import CheckedStore, group_store
 

@@ -28,6 +28,7 @@ from typing import TYPE_CHECKING, Literal, NamedTuple
 from .._protocol.diagnosis import LONGER_TIMEOUT, UNLESS_SLOW, hint_for_missing_rank
 from .._protocol.records import encode, parse, shorten
 from .._protocol.transport import ConnectionLostError, TransportTimeoutError
+from .._runtime.polling import poll_until
 from .._runtime.settings import probe_delay_seconds, stall_seconds
 from .._runtime.timeouts import reply_timeout, start_daemon
 from .._utils import reporting
@@ -508,10 +509,9 @@ class StatusProbe:
         links = self._host.links
         links.wait_for_exit_message(peer, deadline)
         # Without a link there's no exit message, but other ranks forward a failed peer's cause.
-        while links.peers and peer not in links and time.monotonic() < deadline:
-            if self.received_cause() is not None:
+        for _ in poll_until(deadline, _POLL_INTERVAL):
+            if not links.peers or peer in links or self.received_cause() is not None:
                 return
-            time.sleep(_POLL_INTERVAL)
 
     def _is_unreachable(self, peer: int, cause: Cause) -> bool:
         """Return whether the broken link in ``cause`` prevents ``peer`` from replying to us."""

@@ -15,7 +15,7 @@ from torch.distributed import PrefixStore  # type: ignore[attr-defined]  # not i
 
 from .._protocol import records
 from .._protocol.description import digest, format_ranks
-from .._runtime.store import poll_intervals
+from .._runtime.polling import poll_intervals
 from .._utils.reporting import at_rank
 from .._utils.torch_internals import default_store, process_groups
 from ..errors import ExchangeTimeout

@@ -7,5 +7,6 @@
 ``node``           identifies this node, and resolves hostnames
 ``device``         selects a device
 ``settings``       reads the ``COLLECTIVES_*`` environment variables
+``polling``        paces the loops that wait for another rank
 ``timeouts``       adds timeouts to blocking calls that can't be interrupted
 """

@@ -17,7 +17,7 @@ from collectives._network import deadlock_detector, progress, status_probe
 from collectives._network.transports import device, host
 from collectives._operations import algorithms, host_values
 from collectives._protocol import description, transport
-from collectives._runtime import store
+from collectives._runtime import polling
 from collectives._utils import reporting
 from collectives.nn import losses
 
@@ -45,7 +45,7 @@ LOWERED: list[tuple[ModuleType, str, int]] = [
     (device, "MAX_BATCH_SIZE", 4),
     # 200 ranks reach the limit of 4,000. Above that, ranks poll the store less often, down to once
     # every 0.75 s. The lowered value makes 4 ranks poll as slowly as 400 normally would.
-    (store, "_POLLS_PER_SECOND", 40),
+    (polling, "_POLLS_PER_SECOND", 40),
     # Above 16,384 sends and receives, the oldest prepared calls are dropped from the cache.
     (endpoint, "_MAX_CACHED_TRANSFERS", 128),
 ]

@@ -20,9 +20,9 @@ socket without losing data.
 from __future__ import annotations
 
 import threading
-import time
 from typing import TYPE_CHECKING, Any
 
+from ..._runtime.polling import poll_until
 from . import gloo
 
 if TYPE_CHECKING:
@@ -161,10 +161,9 @@ class Links:
             peer: The rank to wait for.
             deadline: The ``time.monotonic()`` value at which to give up.
         """
-        while peer in self and time.monotonic() < deadline:
-            if self.exit_message_from(peer) is not None or self.is_closed(peer):
+        for _ in poll_until(deadline, _POLL_INTERVAL):
+            if peer not in self or self.exit_message_from(peer) is not None or self.is_closed(peer):
                 return
-            time.sleep(_POLL_INTERVAL)
 
     # ---- shutting down ---------------------------------------------------------------------------
 
