@@ -558,7 +558,8 @@ class StatusProbe:
             return ExitMessage(cause)
 
 
-_running: set[StatusProbe] = set()  # One for each group in this process.
+# One for each group in this process. A probe reads the others to see if another group is stalled.
+_running: set[StatusProbe] = set()
 
 
 def _encode_cause(cause: Cause) -> bytes:

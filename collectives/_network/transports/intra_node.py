@@ -311,10 +311,9 @@ class IntraNodeTransport:
         self._remote_reads = remote_reads
         # Don't let the finalizer reference the connections. Their pending works point back to this
         # object and would keep it alive.
-        sockets = _sockets(connections)
-        finalizer = weakref.finalize(self, _close, sockets)
+        self._sockets = [connection.socket for connection in connections.values()]
+        finalizer = weakref.finalize(self, _close, self._sockets)
         finalizer.atexit = False
-        _instances.add(self)
 
     @property
     def has_backlog(self) -> bool:
@@ -403,29 +402,15 @@ class IntraNodeTransport:
 
     def abort(self) -> None:
         """Interrupt pending waits on both ends. Safe to call from any thread."""
-        for connection in self.connections.values():
+        for sock in self._sockets:
             with suppress(OSError):
-                connection.socket.shutdown(socket.SHUT_RDWR)
+                sock.shutdown(socket.SHUT_RDWR)
 
-
-_instances: weakref.WeakSet[IntraNodeTransport] = weakref.WeakSet()
-
-
-def _sockets(connections: dict[int, PeerSocket]) -> list[socket.socket]:
-    return [connection.socket for connection in connections.values()]
+    def abandon(self) -> None:
+        """Close the sockets in a forked child, so that peers notice when the parent exits."""
+        _close(self._sockets)
 
 
 def _close(sockets: list[socket.socket]) -> None:
     for sock in sockets:
         sock.close()
-
-
-def _close_inherited() -> None:
-    """Close the sockets in a forked child, so that peers notice when the parent exits."""
-    for transport in list(_instances):
-        _close(_sockets(transport.connections))
-    _instances.clear()
-
-
-if sys.platform != "win32":
-    os.register_at_fork(after_in_child=_close_inherited)

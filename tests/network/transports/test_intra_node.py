@@ -22,6 +22,7 @@ from torch.distributed import FileStore  # type: ignore[attr-defined]  # not in 
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring
+from collectives._engine.registry import registry
 from collectives._network.store import CheckedStore
 from collectives._network.transports import intra_node, intra_node_setup
 from collectives._network.transports.intra_node import IntraNodeTransport
@@ -203,6 +204,19 @@ def test_wait_ends_on_timeout_and_on_abort() -> None:
     run(2, program)
 
 
+@pytest.mark.ranks(2)
+def test_forked_child_closes_its_copies_of_the_sockets(rank: int) -> None:
+    exchange = Exchange(Ring, RawDDPAdapter())
+    exchange.shift(torch.ones(1))
+    transport: Any = registry.list_connections()[0].host_transport
+    sock = transport._intra_node.connections[1 - rank].socket
+    child = os.fork()
+    if child == 0:
+        os._exit(sock.fileno() != -1)
+    assert os.waitpid(child, 0) == (child, 0)
+    assert exchange.shift(torch.ones(1)).item() == 1
+
+
 def test_killed_peer_is_detected_despite_a_surviving_child(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -217,6 +231,8 @@ def test_killed_peer_is_detected_despite_a_surviving_child(
         worker = os.fork()  # Fork a child, as a DataLoader does.
         if worker:
             pids.set("worker", str(worker))
+        else:
+            host.abandon()
         time.sleep(60)
         os._exit(1)
     host = connect(CheckedStore(store, 0, 2), range(2), 20)
