@@ -17,8 +17,7 @@ from __future__ import annotations
 import re
 import sys
 import threading
-from functools import wraps
-from typing import Any, NoReturn
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -26,6 +25,7 @@ import torch.distributed as dist
 from .._protocol.description import describe
 from .._utils.torch_internals import count_collectives
 from ..errors import ExchangeError
+from .exit_patches import restore_sys_exit, watch_sys_exit
 from .failed_exit import Counters, FailedExit, uses_nccl
 
 
@@ -52,7 +52,8 @@ class OpenError:
         self._progress = _read_progress()
         if not self.is_open:
             self.is_open = True
-            self._watch_sys_exit()
+            self._original_exit = sys.exit
+            watch_sys_exit(self._record_exit)
         Counters().set_busy(is_busy=True)  # Always, since the store may have been replaced.
 
     def move_on(self) -> None:
@@ -68,8 +69,7 @@ class OpenError:
         self.is_open = False
         self._exit_status = None
         self._exit_reason = ""
-        if getattr(sys.exit, "__wrapped__", None) is self._original_exit:
-            sys.exit = self._original_exit
+        restore_sys_exit(self._original_exit)
         if dist.is_initialized():
             Counters().set_busy(is_busy=False)
 
@@ -110,25 +110,14 @@ class OpenError:
             return FailedExit(counters, has_failed=has_failed, has_open_error=self.is_open)
         return None
 
-    def _watch_sys_exit(self) -> None:
-        """Record the exit status, which Python doesn't give to exit handlers.
-
-        Hydra and ``ddp_spawn`` catch the error and call ``sys.exit(1)``. To an exit handler, that
-        looks the same as a job that caught the error and finished.
-        """
-        original = self._original_exit = sys.exit
-
-        @wraps(original)
-        def record_and_exit(status: Any = None, /) -> NoReturn:
-            self._exit_status = status
-            error = sys.exc_info()[1]
-            if not status:
-                self._exit_reason = ""
-            elif error is not None and _follows_fatal_error(error):
-                self._exit_reason = f"raised {describe(error)}"
-            original(status)
-
-        sys.exit = record_and_exit
+    def _record_exit(self, status: Any) -> None:
+        """Record the status passed to ``sys.exit``, which Python doesn't give to exit handlers."""
+        self._exit_status = status
+        error = sys.exc_info()[1]
+        if not status:
+            self._exit_reason = ""
+        elif error is not None and _follows_fatal_error(error):
+            self._exit_reason = f"raised {describe(error)}"
 
 
 def _read_progress() -> object:
