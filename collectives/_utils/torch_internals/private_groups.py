@@ -1,4 +1,14 @@
-"""Creates process groups that the user never sees, and shuts them down with their parent."""
+"""Creates process groups that the user never sees, and shuts them down with their parent.
+
+Our messages need their own NCCL communicator, or they could interleave with DDP's all-reduces in a
+different order on each rank. No public function can create one without affecting the user's job.
+``new_group`` needs every rank, or else it changes the names of later groups. ``split_group`` needs
+every rank in the parent, and only works with some backends. So we call ``new_group``'s private
+helper and then edit c10d's global tables. This is the only file that does that.
+
+We could delete it if PyTorch could create an unregistered group from a store and a list of ranks,
+accepted that group in ``P2POp``, and had a hook that runs when a group is destroyed or aborted.
+"""
 
 from __future__ import annotations
 
