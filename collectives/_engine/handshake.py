@@ -17,7 +17,7 @@ import torch
 from .._network.progress import Wait
 from .._protocol.description import CallPosition, Label
 from .._protocol.envelope import NO_FORWARD, REPEATED, encode_position, make_key
-from .._protocol.transport import memory_of
+from .._protocol.tensor_bytes import memory_of
 from .._utils.call_site import find_call_site
 from .._utils.torch_internals import inside_backward, running_node
 from .._utils.torch_internals.checkpoints import inside_checkpoint, inside_reentrant_checkpoint

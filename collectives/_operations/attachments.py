@@ -22,7 +22,7 @@ from torch import Tensor
 
 from .._engine.arguments import are_materialized
 from .._engine.base import ExchangeBase
-from .._protocol.transport import memory_of
+from .._protocol.tensor_bytes import memory_of
 from .._utils.torch_internals import forward_ad_active, is_plain_eager
 from .._utils.torch_internals.frames import current_reentrant_checkpoint
 from ..topology._group import Group

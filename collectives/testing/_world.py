@@ -25,7 +25,7 @@ import torch
 from .._protocol.description import Label
 from .._protocol.diagnosis import Diagnosis, RankCall, diagnose, hint_for_missing_rank
 from .._protocol.plan import spec_of
-from .._protocol.transport import memory_of
+from .._protocol.tensor_bytes import memory_of
 from .._utils.reporting import RankAndSize, rank_error
 from .._utils.torch_internals import dispatch_mode_flags, set_dispatch_mode_flags
 from ..errors import ExchangeClosed, ExchangeMismatch

@@ -10,7 +10,8 @@ from torch import Tensor
 
 from collectives import Exchange, Ring
 from collectives._protocol.envelope import _DETAILS_START, _DIGESTS, _RUN
-from collectives._protocol.transport import Message, Work, memory_of
+from collectives._protocol.tensor_bytes import memory_of
+from collectives._protocol.transport import Message, Work
 from collectives.testing import SimulatedAdapter
 from tests.support.simulated_nccl import use_simulated_nccl
 

@@ -26,7 +26,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, NamedTuple
 
 from ..._protocol.description import format_ranks
-from ..._protocol.transport import memory_of
+from ..._protocol.tensor_bytes import memory_of
 from ..._runtime.timeouts import start_daemon
 from .address import loopback_address
 from .gloo import PROBE_TAG
