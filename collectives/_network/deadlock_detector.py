@@ -35,14 +35,12 @@ import threading
 import time
 from contextlib import suppress
 from functools import partial
+from itertools import pairwise
 from typing import TYPE_CHECKING, NamedTuple
 
 from .._protocol.description import digest, format_ranks
 from .._protocol.diagnosis import Diagnosis, RankCall, diagnose, hint_for_missing_rank
-from .._protocol.records import (
-    malformed,
-    parse,
-)
+from .._protocol.records import malformed, parse
 from .._runtime.polling import poll_until
 from .._runtime.settings import stall_seconds
 from .._runtime.timeouts import reply_timeout, start_daemon
@@ -125,10 +123,7 @@ class DeadlockDetector:
         """Start a polling thread that calls ``on_destroyed`` and exits if ``alive()`` is false."""
 
         def watch() -> None:
-            while True:
-                interval = min(_POLL_INTERVAL, stall_seconds() / 4)
-                if self._stopped.wait(interval):
-                    return
+            while not self._stopped.wait(min(_POLL_INTERVAL, stall_seconds() / 4)):
                 if not alive():
                     on_destroyed()
                     return
@@ -168,13 +163,13 @@ class DeadlockDetector:
         The store usually goes away when rank 0 exits, and it's the only place where a rank that has
         no connections can find the cause.
         """
-        self.health.attempt(partial(self._store.increment, _READERS, 1))
+        self.health.attempt(partial(self._store.increment, _READERS))
         if self._rank != 0:
             return
         # Allow enough time for a waiting rank to stall and then make a few requests.
         seconds = stall_seconds() + reply_timeout(2 * self.health.round_trip)
         for _ in poll_until(time.monotonic() + seconds, _READERS_POLL_INTERVAL):
-            readers = self.health.attempt(partial(self._store.increment, _READERS, 0))
+            readers = self.health.attempt(partial(self._store.count, _READERS))
             if readers is None or readers >= self._size:
                 return
 
@@ -193,7 +188,7 @@ class DeadlockDetector:
 
         Returns ``None`` if the counter in the store can't be updated.
         """
-        return self.health.attempt(partial(self._store.increment, f"warned/{kind}", 1))
+        return self.health.attempt(partial(self._store.increment, f"warned/{kind}"))
 
     # ---- the detector's thread -------------------------------------------------------------------
 
@@ -435,10 +430,9 @@ class DeadlockDetector:
         return record
 
 
-def _pairs_around[T](cycle: list[T]) -> list[tuple[T, T]]:
+def _pairs_around[T](cycle: list[T]) -> Iterator[tuple[T, T]]:
     """Pair each item with the next, e.g. ``[a, b, c]`` gives ``[(a, b), (b, c), (c, a)]``."""
-    successors = [*cycle[1:], cycle[0]]
-    return list(zip(cycle, successors, strict=True))
+    return pairwise([*cycle, cycle[0]])
 
 
 def _describe_cycle(cycle: list[PublishedStatus]) -> str:

@@ -202,32 +202,9 @@ def find_context(
         group=None,
         source=source,
     )
-    context = _attach_group(reported, choice, hint)
+    context = complete_context(reported, choice, hint=hint)
     device = _resolve_device(device, context.group)
     return replace(context, device=device)
-
-
-def complete_context(
-    reported: Context, choice: GroupChoice, *, hint: str, strategy: object = None
-) -> Context:
-    """Validate what a framework reports about this process, and fill in the process group.
-
-    Args:
-        reported: The global rank, world size, local rank, node rank and device according to the
-            framework, with ``group=None``.
-        choice: The process group that the user asked for.
-        hint: The fix to suggest in error messages.
-        strategy: An object whose optional ``device_mesh`` attribute is the ``DeviceMesh`` that
-            ``choice.mesh_axis`` refers to.
-
-    Returns:
-        A context with the chosen group. Its rank and size are relative to that group.
-
-    Raises:
-        ContextError: In the same cases as :func:`find_context`.
-    """
-    reported = replace(reported, device=with_index(reported.device))
-    return _attach_group(reported, choice, hint=hint, strategy=strategy)
 
 
 def _default_device(group: ProcessGroup | None) -> torch.device:
@@ -255,16 +232,21 @@ def _resolve_device(device: torch.device | None, group: ProcessGroup | None) -> 
     return with_index(device)
 
 
-def _attach_group(
-    reported: Context, choice: GroupChoice, hint: str, strategy: object = None
+def complete_context(
+    reported: Context, choice: GroupChoice, *, hint: str, strategy: object = None
 ) -> Context:
-    """Validate a framework's context and fill in its process group.
+    """Validate what a framework reports about this process, and fill in the process group.
 
     Args:
-        reported: The context according to the framework, without a group.
-        choice: The user's choice of process group.
+        reported: The global rank, world size, local rank, node rank and device according to the
+            framework, with ``group=None``. The device must have been through ``with_index``.
+        choice: The process group that the user asked for.
         hint: The fix to suggest in error messages.
-        strategy: The strategy of the Trainer or Fabric, which may have a device mesh.
+        strategy: An object whose optional ``device_mesh`` attribute is the ``DeviceMesh`` that
+            ``choice.mesh_axis`` refers to.
+
+    Returns:
+        A context with the chosen group. Its rank and size are relative to that group.
 
     Raises:
         ContextError: If the framework, the launcher and ``torch.distributed`` are inconsistent, or

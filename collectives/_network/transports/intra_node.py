@@ -31,6 +31,7 @@ import time
 import weakref
 from collections import deque
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from ..._protocol.records import malformed
@@ -50,7 +51,7 @@ if TYPE_CHECKING:
     from ..._protocol.transport import Message, Work
     from ...errors import MalformedRecord
 
-    Frame = Sequence[bytes | memoryview]
+type Frame = Sequence[bytes | memoryview]
 
 _FRAGMENT = b"F"
 _ENVELOPE = b"E"
@@ -106,19 +107,15 @@ def read_remote(pid: int, remote: int, local: int, size: int) -> None:
         size -= copied
 
 
+@dataclass(slots=True, eq=False)
 class _SocketWork:
     """A :class:`~collectives._protocol.transport.Work` for a single message."""
 
-    __slots__ = ("connection", "done", "peer", "tensor", "transport")
-
-    def __init__(
-        self, transport: IntraNodeTransport, connection: PeerSocket, tensor: Tensor
-    ) -> None:
-        self.transport = transport
-        self.connection = connection
-        self.peer = connection.peer
-        self.done = False
-        self.tensor = tensor  # This reference keeps the memory alive.
+    transport: IntraNodeTransport
+    connection: PeerSocket
+    peer: int
+    tensor: Tensor  # This reference keeps the memory alive.
+    done: bool = False
 
     def wait(self, deadline: float) -> None:
         """Wait until the data has been copied and acknowledged."""
@@ -358,7 +355,7 @@ class IntraNodeTransport:
             if connection is None or connection.is_async or not self._remote_reads:
                 remaining.append(message)
                 continue
-            work = _SocketWork(self, connection, message.tensor)
+            work = _SocketWork(self, connection, message.peer, message.tensor)
             if message.receive:
                 connection.receive(work)
             else:
