@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, NoReturn
+from typing import NoReturn
 
+import torch
+from torch.distributed import ProcessGroup
+
+from .._protocol.transport import Transport
 from .._utils.reporting import at_rank
 from ..errors import ContextError
-
-if TYPE_CHECKING:
-    import torch
-    from torch.distributed import ProcessGroup
-
-    from .._protocol.transport import Transport
 
 
 @dataclass(frozen=True, slots=True)

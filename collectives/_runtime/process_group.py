@@ -9,10 +9,11 @@ from __future__ import annotations
 import multiprocessing
 from collections.abc import Callable
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Union, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import torch
 from torch import distributed as dist
+from torch.distributed import ProcessGroup
 
 from .._utils.duck_typing import is_instance
 from .._utils.pickling import pickled_class, pickled_function
@@ -29,10 +30,9 @@ from .launch import (
 )
 
 if TYPE_CHECKING:
-    from torch.distributed import ProcessGroup
     from torch.distributed.device_mesh import DeviceMesh
 
-GroupOrFunction = Union["ProcessGroup", Callable[[], "ProcessGroup | None"]]
+type GroupOrFunction = ProcessGroup | Callable[[], ProcessGroup | None]
 
 
 class _Process:

@@ -30,6 +30,13 @@ class Record(NamedTuple):
 RECORD = Record("键", True, 1, Inner(-1, 0.5), [(2**63, "x")], (0, 2), {"a": "b"})
 
 
+def test_a_type_alias_is_checked_like_its_value() -> None:
+    type Pair = tuple[int, str]
+    assert parse(list[Pair], b'[[1, "a"]]', "the pairs") == [(1, "a")]
+    with pytest.raises(MalformedRecord, match="a value of type str"):
+        parse(list[Pair], b"[[1, 2]]", "the pairs")
+
+
 def test_record_survives_a_round_trip() -> None:
     assert repr(parse(Record, encode(RECORD), "it")) == repr(RECORD)
     assert parse(Inner | None, b"null", "it") is None

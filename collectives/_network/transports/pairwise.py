@@ -32,7 +32,7 @@ import zlib
 from contextlib import ExitStack, suppress
 from datetime import timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, override
 
 import torch
 from torch.distributed import Store  # type: ignore[attr-defined]  # not in __all__
@@ -116,12 +116,14 @@ class _PairStore(Store):
             self._values[key] = value
             self._changed.notify_all()
 
+    @override
     def set(self, key: str, value: Any) -> None:
         """Set a key on both ranks."""
         self.put(key, value)
         self._send(key, value)
         self.is_delivered = True
 
+    @override
     def get(self, key: str) -> bytes:
         """Wait for a key and return its value."""
         with self._changed:
@@ -131,9 +133,9 @@ class _PairStore(Store):
                 self._changed.wait(_PROBE_INTERVAL)
             return self._values[key]
 
+    @override
     def wait(self, keys: list[str], timeout: timedelta | None = None) -> None:
         """Wait for keys. :meth:`PairwiseBackend.connect` is responsible for the timeout."""
-        del timeout
         for key in keys:
             self.get(key)
 
