@@ -6,7 +6,7 @@ from contextlib import suppress
 
 from torch import distributed as dist
 
-from collectives._network.store import group_store
+from collectives._network.checked_store import group_store
 from collectives._runtime.process_group import default_group
 from collectives.errors import ContextError, MalformedRecord
 

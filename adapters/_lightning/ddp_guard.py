@@ -11,7 +11,7 @@ from torch import Tensor
 from torch.autograd.graph import get_gradient_edge
 
 from collectives._engine.guards.constant_loss import is_constant
-from collectives._network.store import run_store
+from collectives._network.checked_store import run_store
 from collectives._operations.host_values import CallKey, gather_json
 from collectives._training.ddp import check_same_tensors, shared_parameters
 from collectives._utils.reporting import RankAndSize, abbreviate, rank_error

@@ -21,7 +21,7 @@ from torch.utils.data import (
 from collectives import Context, Exchange
 from collectives._data.batch_sampler import GlobalBatchSampler
 from collectives._data.loader_indices import iterates_like
-from collectives._runtime.device import with_index
+from collectives._runtime.device_selection import with_index
 from collectives._runtime.process_group import GroupChoice, complete_context, find_context
 from collectives._training.coordination import world_exchange
 from collectives._training.ddp import optimized_parameters

@@ -50,8 +50,8 @@ from .status import Cause, ExitReason, PublishedStatus, Status
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
+    from .checked_store import CheckedStore
     from .progress import Activity, SequenceNumbers, Wait
-    from .store import CheckedStore
 
 
 _log = logging.getLogger("collectives")

@@ -28,9 +28,9 @@ import torch
 import torch.distributed as dist
 
 from .._runtime.polling import poll_intervals
-from .._runtime.store import torchrun_hosts_store
+from .._runtime.store_setup import torchrun_hosts_store
 from .._utils.torch_internals import process_groups
-from .store import CheckedStore, group_store
+from .checked_store import CheckedStore, group_store
 
 # All durations are in seconds.
 _GRACE = 2.0  # How long we wait for ranks that haven't noticed the failure.

@@ -20,7 +20,7 @@ from .._utils.pickling import pickled_class, pickled_function
 from .._utils.reporting import RankAndSize, at_rank, rank_error
 from ..errors import ArgumentError, ContextError
 from .context import Context, SimulatedContext
-from .device import accelerator_kind, with_index
+from .device_selection import accelerator_kind, with_index
 from .launch import (
     INCOMPLETE_LAUNCH_HINT,
     Launch,

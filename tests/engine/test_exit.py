@@ -22,7 +22,7 @@ from torch.distributed import (  # type: ignore[attr-defined]  # not in __all__
 )
 
 from collectives._network.store_health import StoreHealth, read_key
-from collectives._runtime.store import single_process_store
+from collectives._runtime.store_setup import single_process_store
 from tests.support.systems import IS_WINDOWS, needs_hash_store, needs_linux
 
 # At any moment of the shutdown, one of these abandoned calls returns from C++.

@@ -9,8 +9,8 @@ import torch.distributed as dist
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring
 from collectives._engine.registry import registry
-from collectives._network.store import CheckedStore
-from collectives._runtime.store import single_process_store
+from collectives._network.checked_store import CheckedStore
+from collectives._runtime.store_setup import single_process_store
 from collectives._utils.torch_internals import default_store
 
 

@@ -10,7 +10,7 @@ from unittest import mock
 import pytest
 import torch
 
-from collectives._runtime import device
+from collectives._runtime import device_selection
 from collectives._runtime.launch import (
     Launch,
     address_of,
@@ -246,13 +246,13 @@ def test_device_is_selected_by_local_rank(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     module = SimpleNamespace(device_count=lambda: count)
-    monkeypatch.setattr(device, "accelerator_kind", lambda: kind)
+    monkeypatch.setattr(device_selection, "accelerator_kind", lambda: kind)
     monkeypatch.setattr(torch, "get_device_module", lambda _: module)
     if "expected" in expected:
         with pytest.raises(ContextError, match=expected):
-            device.pick_device(local_rank)
+            device_selection.pick_device(local_rank)
     else:
-        assert device.pick_device(local_rank) == torch.device(expected)
+        assert device_selection.pick_device(local_rank) == torch.device(expected)
 
 
 @pytest.mark.parametrize(

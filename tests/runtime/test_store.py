@@ -10,7 +10,7 @@ from unittest import mock
 import pytest
 import torch.distributed as dist
 
-from collectives._runtime import store
+from collectives._runtime import store_setup
 from collectives._runtime.launch import Launch
 
 
@@ -19,7 +19,7 @@ def test_a_single_process_needs_no_hash_store(
 ) -> None:
     monkeypatch.delattr(dist, "HashStore", raising=False)
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
-    own = store.single_process_store()
+    own = store_setup.single_process_store()
     own.set("key", "value")
     assert own.get("key") == b"value"
     del own
@@ -30,8 +30,8 @@ def test_a_single_process_needs_no_hash_store(
 def test_the_store_uses_libuv_where_torch_has_it(
     platform: str, use_libuv: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(store, "sys", SimpleNamespace(platform=platform))
+    monkeypatch.setattr(store_setup, "sys", SimpleNamespace(platform=platform))
     launch = Launch("torchrun", rank=0, size=2, local_rank=0, node_rank=0, single_node=True, job="")
-    with mock.patch.object(store, "TCPStore") as tcp_store:
-        store.connect_store(launch, timeout=1)
+    with mock.patch.object(store_setup, "TCPStore") as tcp_store:
+        store_setup.connect_store(launch, timeout=1)
     assert tcp_store.call_args.kwargs["use_libuv"] is use_libuv

@@ -34,7 +34,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.autograd.function import BackwardCFunction
 
-from ..._network.store import run_store
+from ..._network.checked_store import run_store
 from ..._protocol.records import (
     MAX_RECORD_BYTES,
     encode,

@@ -26,7 +26,7 @@ from ..._runtime.settings import intra_node_enabled
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
 
-    from ..store import CheckedStore
+    from ..checked_store import CheckedStore
 
 from . import intra_node
 from .intra_node import IntraNodeTransport, PeerSocket

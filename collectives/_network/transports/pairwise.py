@@ -52,7 +52,7 @@ if TYPE_CHECKING:
     import torch.distributed as dist
     from torch import Tensor
 
-    from ..store import CheckedStore
+    from ..checked_store import CheckedStore
     from .gloo import Backend
 
 _MAX_MESSAGE_BYTES = 4 << 10

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 
     from torch import Tensor
 
-    from ..store import CheckedStore
+    from ..checked_store import CheckedStore
 
 REPLACES_GLOO = sys.platform != "linux"
 # Read the hostname at import. macOS renames a laptop when it joins a different network, and the

@@ -25,8 +25,8 @@ from adapters.lightning import LightningAdapter
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring, functional
 from collectives._engine.guards import fsdp_order
-from collectives._network.store import CheckedStore, run_store
-from collectives._runtime.store import single_process_store
+from collectives._network.checked_store import CheckedStore, run_store
+from collectives._runtime.store_setup import single_process_store
 from collectives._utils import torch_internals
 from collectives.errors import ExchangeMismatch, MalformedRecord, PeerLost
 from tests.support import accelerator

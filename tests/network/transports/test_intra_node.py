@@ -23,7 +23,7 @@ from torch.distributed import FileStore  # type: ignore[attr-defined]  # not in 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring
 from collectives._engine.registry import registry
-from collectives._network.store import CheckedStore
+from collectives._network.checked_store import CheckedStore
 from collectives._network.transports import intra_node, intra_node_setup
 from collectives._network.transports.intra_node import IntraNodeTransport
 from collectives._network.transports.intra_node_setup import connect, node_identity
@@ -33,7 +33,7 @@ from collectives._protocol.transport import (
     TransportTimeoutError,
     Work,
 )
-from collectives._runtime.store import single_process_store
+from collectives._runtime.store_setup import single_process_store
 from collectives.errors import ExchangeError
 
 if TYPE_CHECKING:

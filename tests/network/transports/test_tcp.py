@@ -25,7 +25,7 @@ from torch.distributed import FileStore, Store  # type: ignore[attr-defined]  # 
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring
-from collectives._network.store import CheckedStore
+from collectives._network.checked_store import CheckedStore
 from collectives._network.transports import gloo, tcp
 from collectives._network.transports.tcp import TcpBackend
 from collectives._protocol.records import parse

@@ -18,7 +18,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from collectives._network.store import CheckedStore
+from collectives._network.checked_store import CheckedStore
 from collectives._network.transports import intra_node, intra_node_setup
 from collectives._network.transports.intra_node import IntraNodeTransport
 from collectives._network.transports.intra_node_setup import connect, node_identity
@@ -29,7 +29,7 @@ from collectives._protocol.transport import (
     Message,
     TransportTimeoutError,
 )
-from collectives._runtime.store import single_process_store
+from collectives._runtime.store_setup import single_process_store
 from collectives.errors import ExchangeError, MalformedRecord
 
 pytestmark = [
