@@ -17,9 +17,7 @@ from .compiler import specialize
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
-# (option name, formatted value) pairs. This isn't a `type` statement, because envelopes are
-# validated against it at run time.
-Arguments = tuple[tuple[str, str], ...]
+type Arguments = tuple[tuple[str, str], ...]  # (option name, formatted value) pairs.
 
 
 def format_arguments(**arguments: object) -> Arguments:
