@@ -20,7 +20,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from .._engine.arguments import validate_tensor
+from .._engine.validation import validate_tensor
 from .._operations.pytrees.discovery import CustomContainerError, encode_structure
 from .._operations.pytrees.flatten import (
     MAX_DEPTH,

@@ -20,8 +20,8 @@ from operator import itemgetter
 import torch
 from torch import Tensor
 
-from .._engine.arguments import are_materialized
 from .._engine.base import ExchangeBase
+from .._engine.validation import are_materialized
 from .._protocol.tensor_bytes import memory_of
 from .._utils.torch_internals import forward_ad_active, is_plain_eager
 from .._utils.torch_internals.frames import current_reentrant_checkpoint

@@ -13,9 +13,9 @@ from torch import distributed as dist
 from torch.nn import Module
 from torch.nn.parallel import DistributedDataParallel
 
-from .._engine.arguments import validate_tensor
 from .._engine.base import ExchangeBase
 from .._engine.entry_points import short_traceback
+from .._engine.validation import validate_tensor
 from .._protocol.messages import differentiable
 from .._protocol.traits import Traits
 from .._utils.compiler import disable_compile

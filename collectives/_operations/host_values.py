@@ -25,10 +25,10 @@ import torch
 from numpy.typing import NDArray
 
 from .._engine import request
-from .._engine.arguments import MAX_DIMS
 from .._engine.base import ExchangeBase
 from .._engine.byte_strings import send_in_envelopes
 from .._engine.call import prepare_call
+from .._engine.validation import MAX_DIMS
 from .._protocol.dissemination import dissemination
 from .._protocol.plan import Plan, Spec, Transfer, spec_of
 from .._protocol.records import parse

@@ -39,7 +39,7 @@ operations that gather the full tensor.
 # - axes             normalizes mesh axes.
 # - sequence         assigns tokens to ranks.
 # - consistency      keeps inputs, weights and random state consistent across ranks.
-# - capture          reads the generator state during CUDA graph capture.
+# - captured_rng     reads the generator state during CUDA graph capture.
 # - sharded/         implements ShardedTensor and its rules.
 # - huggingface/     supports transformers, PEFT, TRL and accelerate.
 # - _core            re-exports the core's private names.

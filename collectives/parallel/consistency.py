@@ -33,7 +33,7 @@ from ._core import (
     see_docs,
     set_rng_state,
 )
-from .capture import captured_generator
+from .captured_rng import captured_generator
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

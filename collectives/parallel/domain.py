@@ -18,7 +18,7 @@ from ._core import (
     pytree,
     rank_error,
 )
-from .capture import outside_of_capture
+from .captured_rng import outside_of_capture
 from .consistency import (
     check_fsdp_mesh,
     check_same_sample,

@@ -12,7 +12,7 @@ from torch import Tensor
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Ring, gather_samples
-from collectives._engine.arguments import MAX_DIMS
+from collectives._engine.validation import MAX_DIMS
 from collectives._operations.host_values import MAX_MESSAGE_BYTES
 from collectives._operations.pytrees.discovery import encode_values
 from collectives._operations.pytrees.flatten import MAX_DEPTH

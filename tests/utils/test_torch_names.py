@@ -60,7 +60,7 @@ def test_the_node_of_a_leaf() -> None:
         "variable",
         dir(torch.autograd.graph.get_gradient_edge(x).node),
         "_engine.autograd.none_grads:propagate_none_grads",
-        "_engine.autograd.masks:_key",
+        "_engine.autograd.gradient_masks:_key",
         "_engine.guards.fsdp_order:_find_usages",
         "_engine.guards.constant_loss:is_constant",
         "_engine.guards.skipped_backward:_Watch._find_leaves",
@@ -71,9 +71,9 @@ def test_the_node_of_a_leaf() -> None:
 @pytest.mark.usefixtures("world")
 def test_tensor_subclasses() -> None:
     fake = FakeTensorMode().from_tensor(torch.ones(1))
-    check("fake_mode", dir(fake), "_engine.arguments:_find_rejection_reason")
+    check("fake_mode", dir(fake), "_engine.validation:_find_rejection_reason")
     x = DTensor.from_local(torch.ones(1), init_device_mesh("cpu", (2,)))
-    check("to_local", dir(x), "_engine.arguments:_find_rejection_reason")
+    check("to_local", dir(x), "_engine.validation:_find_rejection_reason")
     check("placements", dir(x), "testing._exact:convert_model")
     check("DTensor", [type(x).__name__], "nn.shards:local_shard")
 

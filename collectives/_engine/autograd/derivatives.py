@@ -10,7 +10,7 @@ from torch import Tensor
 from ..._protocol.messages import differentiable
 from ..._utils.reporting import rank_error
 from ..._utils.torch_internals import transforms_active
-from ..arguments import have_storage
+from ..validation import have_storage
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Sequence

@@ -10,7 +10,7 @@ from torch import Tensor
 from ..._protocol.messages import local_copies
 from ..._protocol.plan import spec_of
 from ..._utils.compiler import is_tracing
-from ..arguments import check_fill, check_local_copies, check_plan, common_device
+from ..validation import check_fill, check_local_copies, check_plan, common_device
 from .dry_run import check_dry_run, make_dummy_results
 
 if TYPE_CHECKING:

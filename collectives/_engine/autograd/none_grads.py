@@ -37,8 +37,8 @@ from ..._utils.torch_internals import (
     transforms_active,
 )
 from ..._utils.torch_internals.fsdp2 import is_sharded_parameter
-from ..arguments import are_plain
 from ..order import TOKEN_SHAPE
+from ..validation import are_plain
 from .derivatives import none_at
 
 if TYPE_CHECKING:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import torch
 
 from .._core import disable_compile, get_rng_state, is_capturing, rank_error, set_rng_state
-from ..capture import captured_generator
+from ..captured_rng import captured_generator
 from ..consistency import replaced_generators
 
 if TYPE_CHECKING:
