@@ -37,6 +37,7 @@ from .encoder import convert_encoders
 from .huggingface.hub_kernels import guard_kernels
 from .overrides import Override
 from .sharded import ShardedTensor
+from .torch_internals import leaves_of_type
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -140,8 +141,7 @@ class _ShardedMethod(Override):
     ) -> tuple[tuple[Any, ...], dict[str, Any]]:
         """Return the call's arguments with the input sharded."""
         exchange = self.conversion.exchange
-        leaves, spec = pytree.tree_flatten((args, kwargs))
-        tensors = [leaf for leaf in leaves if isinstance(leaf, Tensor)]
+        tensors = leaves_of_type(Tensor, (args, kwargs))
         if not tensors:
             raise rank_error(
                 exchange,
@@ -161,8 +161,7 @@ class _ShardedMethod(Override):
         else:
             self._begin_eager_call(x, (args, kwargs))
 
-        leaves = [sharded if leaf is x else leaf for leaf in leaves]
-        args, kwargs = pytree.tree_unflatten(leaves, spec)
+        args, kwargs = pytree.tree_map(lambda leaf: sharded if leaf is x else leaf, (args, kwargs))
         return args, kwargs
 
     def _begin_eager_call(self, x: Tensor, arguments: object) -> None:

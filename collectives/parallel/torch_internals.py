@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from ._core import explain_missing_names, is_instance, require
+from ._core import explain_missing_names, is_instance, pytree, require
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -52,6 +52,14 @@ def saved_tensors_hooks() -> SavedTensorsHooks | None:
 
 # The public way to compare storages uses data pointers, which wrapper subclasses don't have.
 shares_storage: Callable[[Tensor, Tensor], bool] = torch._C._is_alias_of  # type: ignore[attr-defined]
+
+
+# ---- pytrees -------------------------------------------------------------------------------------
+
+
+def leaves_of_type[T](cls: type[T], tree: object) -> list[T]:
+    """Return the instances of ``cls`` in a pytree. PyTorch's pytree module is private."""
+    return [leaf for leaf in pytree.tree_leaves(tree) if isinstance(leaf, cls)]
 
 
 # ---- torch.compile -------------------------------------------------------------------------------

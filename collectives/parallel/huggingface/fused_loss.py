@@ -186,8 +186,7 @@ class _MissingLogits(Tensor):
         kwargs = kwargs or {}
         if func in _CASTS:
             return func.decompose(*args, **kwargs)
-        leaves = pytree.tree_leaves((args, kwargs))
-        logits = next(leaf for leaf in leaves if isinstance(leaf, _MissingLogits))
+        logits = internals.leaves_of_type(_MissingLogits, (args, kwargs))[0]
         keeps_shape = func is aten.view.default and args[1] == list(logits.shape)
         if func not in _COPY_OPS and not keeps_shape:
             logits.reject(str(func))

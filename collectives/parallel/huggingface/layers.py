@@ -33,7 +33,6 @@ from .._core import (
     disable_compile,
     is_plain_backward,
     pickled_class,
-    pytree,
     rank_error,
     upcast,
 )
@@ -213,7 +212,7 @@ def _tensors_in(tree: object) -> list[Tensor]:
         return [tree]
     if tree is None or isinstance(tree, bool):
         return []
-    return [x for x in pytree.tree_leaves(tree) if isinstance(x, Tensor)]
+    return internals.leaves_of_type(Tensor, tree)
 
 
 def _hidden_states(arguments: CallArguments) -> Tensor:

@@ -115,8 +115,7 @@ def _shard_positions(
             return x
         return conversion.shard(x, dim=-1)
 
-    args = pytree.tree_map_only(Tensor, shard, args)
-    kwargs = pytree.tree_map_only(Tensor, shard, kwargs)
+    args, kwargs = pytree.tree_map_only(Tensor, shard, (args, kwargs))
     return args, kwargs
 
 

@@ -17,7 +17,7 @@ from torch import Tensor
 from torch.autograd.graph import get_gradient_edge
 
 from .._core import disable_compile, pytree, rank_error, tensor_version, walk
-from ..torch_internals import disable_subclass_functions
+from ..torch_internals import disable_subclass_functions, leaves_of_type
 from .dispatch import Function
 from .gather_debug import current_operation
 from .generators import seed_shard
@@ -173,7 +173,7 @@ class _MappedFunction:
             return self.function(*full_args, **full_kwargs)
 
         local_args, local_kwargs = _localize_arguments(args, kwargs, mapped, units)
-        inputs = _tensors((local_args, local_kwargs))
+        inputs = leaves_of_type(Tensor, (local_args, local_kwargs))
         versions = _versions(inputs)
         inputs_by_node = {}
         for x in inputs:
@@ -460,11 +460,6 @@ def _invalid_call_error(exchange: Exchange, problem: str, hint: str) -> Collecti
     return rank_error(exchange, "local_map", problem, hint)
 
 
-def _tensors(tree: object) -> list[Tensor]:
-    leaves = pytree.tree_leaves(tree)
-    return [x for x in leaves if isinstance(x, Tensor)]
-
-
 def _versions(tensors: Sequence[Tensor]) -> list[int]:
     return [tensor_version(x) for x in tensors if not x.is_inference()]
 
@@ -487,7 +482,7 @@ def _find_unused_inputs(
     def edges_inside_function(node: Node) -> Sequence[object]:
         return () if node in inputs_by_node else node.next_functions
 
-    recorded = [y for y in _tensors(outputs) if y.requires_grad]
+    recorded = [y for y in leaves_of_type(Tensor, outputs) if y.requires_grad]
     roots = [get_gradient_edge(y).node for y in recorded]
     visited = set(walk(roots, edges_inside_function))
     has_leaf = any(hasattr(node, "variable") for node in visited)  # Only AccumulateGrad has this.
@@ -544,10 +539,10 @@ def _observe(
 ) -> dict[str, Tensor]:
     """Call a function on copies of its arguments, and return everything to compare, by name."""
     args, kwargs = pytree.tree_map_only(Tensor, _copy_as_leaf, (args, kwargs))
-    inputs = _tensors((args, kwargs))
+    inputs = leaves_of_type(Tensor, (args, kwargs))
     result = function(*args, **kwargs)
     result = full_tensor(result)
-    outputs = _tensors(result)
+    outputs = leaves_of_type(Tensor, result)
 
     effects = {}
     for index, y in enumerate(outputs):

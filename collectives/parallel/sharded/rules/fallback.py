@@ -85,12 +85,8 @@ class _Gathered(NamedTuple):
 @operator_rule(OpCategory.ANY)
 def _run_gathered(func: Operator, /, *args: object, **kwargs: object) -> object:
     """Run an operator on full tensors, copy back any in-place changes, and shard the results."""
-    leaves = pytree.tree_leaves((args, kwargs))
     # If a tensor is passed twice, only gather it once so that the two arguments still alias.
-    sharded = {}
-    for leaf in leaves:
-        if isinstance(leaf, ShardedTensor):
-            sharded[id(leaf)] = leaf
+    sharded = {id(x): x for x in internals.leaves_of_type(ShardedTensor, (args, kwargs))}
     first = next(iter(sharded.values()))
     _reject_if_memory_matters(func, first)
     for x in sharded.values():
