@@ -9,6 +9,8 @@ replaced with ``_MissingLogits``.
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn
 
 import torch
@@ -19,7 +21,16 @@ from torch.overrides import TorchFunctionMode
 
 from ...errors import ArgumentError
 from .. import torch_internals as internals
-from .._core import RankAndSize, disable_compile, inline_or_skip, pickled_class, pytree, rank_error
+from .._core import (
+    RankAndSize,
+    disable_compile,
+    inline_or_skip,
+    patch_method,
+    pickled_class,
+    pytree,
+    rank_error,
+    restore_method,
+)
 from ..overrides import Override
 from ..torch_internals import PrivateAten
 from .deferred_logits import DeferredLogits, cannot_fuse, defer_linear
@@ -81,11 +92,11 @@ class _FusedForward(Override):
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         if not self._is_fused(args, kwargs):
             return self.original(*args, **kwargs)
-        deferring_head = self._defer_head()
+        head = self._defer_head()
         try:
             output = self.original(*args, **kwargs)
         finally:
-            deferring_head.remove()
+            _restore_head(head)
         return self._without_logits(output)
 
     @disable_compile
@@ -105,13 +116,12 @@ class _FusedForward(Override):
         return any(x.requires_grad for x in (*inputs, *self.module.parameters()))
 
     @disable_compile
-    def _defer_head(self) -> _DeferringHead:
+    def _defer_head(self) -> nn.Module:
         """Patch the head for this call only, since PEFT or a vocabulary resize may replace it."""
         head = _find_head(self.module)
         assert head is not None
-        deferring_head = _DeferringHead(head, self.conversion.exchange)
-        deferring_head.install()
-        return deferring_head
+        patch_method(head, "forward", partial(_forward_deferred, self.conversion.exchange))
+        return head
 
     @disable_compile
     def _without_logits(self, output: object) -> object:
@@ -206,38 +216,25 @@ class _MissingLogits(Tensor):
         )
 
 
-class _DeferringHead:
-    """Temporarily replaces a head's ``forward``. Unlike an ``Override``, it's cheap to create."""
-
-    def __init__(self, head: nn.Module, where: Exchange) -> None:
-        self.head = head
-        self.where = where
-        self.original = head.forward
-        self.hides_attribute = "forward" in vars(head)
-
-    @disable_compile
-    def forward(self, *args: object, **kwargs: object) -> object:
-        with _DeferLinear(self.head, self.where):
-            return self.original(*args, **kwargs)
-
-    def install(self) -> None:
-        self.head.forward = self.forward
-
-    @disable_compile
-    def remove(self) -> None:
-        if self.hides_attribute:
-            self.head.forward = self.original
-        else:
-            del self.head.forward
+@disable_compile
+def _forward_deferred(
+    where: Exchange, head: nn.Module, forward: Function, /, *args: object, **kwargs: object
+) -> object:
+    with _DeferLinear(head, where):
+        return forward(*args, **kwargs)
 
 
+@disable_compile
+def _restore_head(head: nn.Module) -> None:
+    restore_method(head, "forward")
+
+
+@dataclass(eq=False)
 class _DeferLinear(TorchFunctionMode):
     """Defers every linear projection to the vocabulary size. With LoRA, the head has two."""
 
-    def __init__(self, head: nn.Module, where: Exchange) -> None:
-        super().__init__()
-        self.head = head
-        self.where = where
+    head: nn.Module
+    where: Exchange
 
     def __torch_function__(
         self,
