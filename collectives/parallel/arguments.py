@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, ItemsView, Iterator, Mapping, Sequence, ValuesView
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from ._core import pickled_class
@@ -59,8 +59,8 @@ class Parameters(NamedTuple):
         return CallArguments(values, positional_count=len(args))
 
 
-class CallArguments(Mapping[str, Any]):
-    """A mapping from names to a call's arguments, with the positional arguments first.
+class CallArguments(dict[str, Any]):
+    """A call's arguments by name, with the positional arguments first.
 
     Positional arguments are forwarded by position and keyword arguments by keyword, so nothing gets
     lost regardless of the signature. Arguments collected by ``*args`` have no name, so they're
@@ -77,48 +77,22 @@ class CallArguments(Mapping[str, Any]):
     """
 
     def __init__(self, values: dict[str, Any], *, positional_count: int) -> None:
-        self._values = values
+        super().__init__(values)
         self._positional_count = positional_count
-
-    def __getitem__(self, name: str) -> Any:
-        return self._values[name]
-
-    def __iter__(self) -> Iterator[str]:
-        return iter(self._values)
-
-    def __len__(self) -> int:
-        return len(self._values)
-
-    # Mapping provides default versions of the methods below, but these are much faster.
-
-    def __contains__(self, name: object) -> bool:
-        return name in self._values
-
-    def get(self, name: str, default: Any = None) -> Any:
-        """Return an argument, or ``default`` if it wasn't passed."""
-        return self._values.get(name, default)
-
-    def items(self) -> ItemsView[str, Any]:
-        """Return the names and values of the arguments."""
-        return self._values.items()
-
-    def values(self) -> ValuesView[Any]:
-        """Return the values of the arguments."""
-        return self._values.values()
 
     @property
     def args(self) -> tuple[Any, ...]:
         """The arguments to pass by position."""
-        values = tuple(self._values.values())
+        values = tuple(self.values())
         return values[: self._positional_count]
 
     @property
     def kwargs(self) -> dict[str, Any]:
         """The arguments to pass by keyword."""
-        items = list(self._values.items())
+        items = list(self.items())
         return dict(items[self._positional_count :])
 
     def replace(self, changes: Mapping[str, Any]) -> CallArguments:
         """Return a copy with ``changes`` applied. New names are added as keyword arguments."""
-        values = {**self._values, **changes}
+        values = {**self, **changes}
         return CallArguments(values, positional_count=self._positional_count)
