@@ -112,7 +112,7 @@ def check_same_sample(
     **options: object,
 ) -> None:
     """Raise ``ExchangeMismatch`` on all ranks along ``axes`` if their batches differ."""
-    if is_replicated(tensors, exchange, axes, operation, hint=_MODEL_ON_ONE_RANK, **options):
+    if is_replicated(tensors, exchange, axes, operation, **options):
         return
     raise rank_error(
         exchange,

@@ -156,9 +156,6 @@ class _MissingLogits(Tensor):
         logits.origin = where
         return logits
 
-    def __init__(self, *_: object) -> None:
-        pass
-
     def __repr__(self) -> str:  # type: ignore[override]
         return f"MissingLogits(shape={tuple(self.shape)}, dtype={self.dtype})"
 

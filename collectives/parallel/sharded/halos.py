@@ -17,6 +17,7 @@ peer to row 2's gradient.
 from __future__ import annotations
 
 from functools import lru_cache, partial
+from itertools import accumulate, pairwise
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 import torch
@@ -75,7 +76,7 @@ def plan_halo(
 
     Args:
         dim: The dimension, as a negative index.
-        split: The dimension's split. Each rank must have at most one run.
+        split: The dimension's split. It must give each rank one run, in rank order.
         needed: The global rows that each rank needs. They may span any number of shards.
         wraps: Whether out-of-bounds rows wrap around (at most once). If not, they're zeros.
     """
@@ -125,9 +126,9 @@ def plan_halo(
 
 
 def rows_by_rank(split: Split) -> tuple[range, ...]:
-    """Return each rank's rows. No rank may have more than one run in ``split``."""
-    runs_by_rank = map(split.ranges, range(len(split.counts)))
-    return tuple(runs[0] if runs else range(0) for runs in runs_by_rank)
+    """Return each rank's rows. ``split`` must give each rank one run, in rank order."""
+    bounds = accumulate(split.counts, initial=0)
+    return tuple(range(start, stop) for start, stop in pairwise(bounds))
 
 
 def _overlap(owned: range, shift: int, needed: range) -> range:

@@ -163,16 +163,6 @@ class Split:
         is_local: NDArray[np.bool_] = self.owners == self.group.position
         return is_local
 
-    def ranges(self, position: int) -> list[range]:
-        """Return the runs owned by the rank at ``position`` in the group."""
-        runs = np.flatnonzero(self.owners == position)
-        ranges = []
-        for run in runs:
-            start = self.bounds[run]
-            stop = self.bounds[run + 1]
-            ranges.append(range(start, stop))
-        return ranges
-
     def count_before(self, row: int) -> int:
         """Return how many of this rank's rows come before the global index ``row``."""
         bounds_before = self.bounds.clip(max=row)
@@ -244,12 +234,16 @@ def overlay(splits: Sequence[Split]) -> tuple[Integers, list[Integers]]:
     return lengths, owners
 
 
-def merge(factors: Sequence[Split]) -> Split:
-    """Invert :meth:`Split.factors`. Used for views that merge multiple sharded dimensions."""
-    if len(factors) == 1:
-        return factors[0]
-    factors = sorted(factors, key=lambda split: split.group.axes)
-    axes = [split.group.axes[0] for split in factors]
+def merge(splits: Sequence[Split]) -> Split:
+    """Combine splits that shard the same dimension along different mesh axes.
+
+    This inverts :meth:`Split.factors`. It's used for views that merge multiple sharded dimensions.
+    """
+    if len(splits) == 1:
+        return splits[0]
+    factors = [factor for split in splits for factor in split.factors()]
+    factors.sort(key=lambda factor: factor.group.axes)
+    axes = [factor.group.axes[0] for factor in factors]
     group = factors[0].group.along(axes)
     lengths, coordinates = overlay(factors)
     owners = np.ravel_multi_index(coordinates, group.shape)
@@ -314,11 +308,7 @@ class Layout:
 
     def moved(self, new_dims: Mapping[int, int]) -> Layout:
         """Renumber the sharded dimensions, dropping those that are not in ``new_dims``."""
-        splits = {}
-        for dim, split in self.splits.items():
-            if dim in new_dims:
-                new_dim = new_dims[dim]
-                splits[new_dim] = split
+        splits = {new_dims[dim]: split for dim, split in self.splits.items() if dim in new_dims}
         return Layout(self.exchange, splits)
 
     def squeezed(self, dims: Collection[int]) -> Layout:

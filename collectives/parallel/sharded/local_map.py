@@ -318,9 +318,7 @@ def _fits_units(size: int, unit_count: int) -> bool:
     If it's a multiple, each unit gets the same number of rows. If it's a divisor, each row is
     repeated for the same number of units.
     """
-    if size < unit_count:
-        return unit_count % size == 0
-    return size % unit_count == 0
+    return size % unit_count == 0 or unit_count % size == 0
 
 
 # ---- arguments and results -----------------------------------------------------------------------

@@ -22,6 +22,12 @@ if TYPE_CHECKING:
 # A meta tensor of this size is big enough for any view, and doesn't use any memory.
 _META_STORAGE_SIZE = 2**48
 
+# The text that completes "The rule needs ..." in a GatherWarning when all of a rule's sharded
+# operands are deferred views.
+FULL_ROWS = (
+    "a tensor sharded into complete rows, but an earlier view or reshape cut across the shards"
+)
+
 
 class Geometry(NamedTuple):
     """The shape, strides, offset and dtype that a tensor would have in a single process.
@@ -252,10 +258,7 @@ def layout_of(x: object) -> Layout:
     if not isinstance(x, ShardedTensor):
         raise NoRuleError("its main input to be the sharded one")
     if x._contents.views:
-        raise NoRuleError(
-            "a tensor sharded into complete rows, but an earlier view or reshape cut across the"
-            " shards"
-        )
+        raise NoRuleError(FULL_ROWS)
     return x._contents.layout
 
 

@@ -45,9 +45,7 @@ def test_rows_of_each_owner(owners: list[int]) -> None:
     split = split_of(owners)
     assert owners_of(split) == owners
     for position in range(3):
-        rows = [row for run in split.ranges(position) for row in run]
-        assert rows == [row for row, owner in enumerate(owners) if owner == position]
-        assert split.counts[position] == len(rows)
+        assert split.counts[position] == owners.count(position)
     for row in range(len(owners) + 1):
         assert split.count_before(row) == owners[:row].count(RING.position)
 
@@ -65,13 +63,13 @@ def test_splits_are_equal_only_if_all_rows_have_the_same_owner() -> None:
 def test_even_splits_are_those_that_the_documentation_promises(size: int) -> None:
     rows = torch.arange(size)
     for position in range(3):
-        plain = Split.even(RING, size).ranges(position)
+        plain = np.array(owners_of(Split.even(RING, size)))
         expected = range(size * position // 3, size * (position + 1) // 3)
-        assert [row for run in plain for row in run] == list(expected)
+        assert np.flatnonzero(plain == position).tolist() == list(expected)
         if size >= 6:
-            balanced = Split.even(RING, size, zigzag=True).ranges(position)
+            balanced = np.array(owners_of(Split.even(RING, size, zigzag=True)))
             expected_rows = zigzag(rows, position, 3, dim=0).tolist()
-            assert [row for run in balanced for row in run] == expected_rows
+            assert np.flatnonzero(balanced == position).tolist() == expected_rows
 
 
 @repeatable

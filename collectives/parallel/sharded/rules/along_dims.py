@@ -16,8 +16,8 @@ from ..._core import pytree
 from ...torch_internals import Operator, PrivateAten
 from ..dispatch import NoRuleError, operator_rule, require
 from ..local import assemble, localize, replicate
-from ..tensor import contents_of, geometry_of, is_split, layout_of
-from .operands import FULL_ROWS, fits, negative_dim, negative_dims
+from ..tensor import FULL_ROWS, contents_of, geometry_of, is_split, layout_of
+from .operands import fits, negative_dim, negative_dims
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -75,7 +75,7 @@ def along_unsharded_dims(func: Operator, /, *args: Any, **kwargs: Any) -> Any:
         return assemble(y, layout.squeezed(dims))
 
     operands = [to_operand(argument) for argument in args]
-    if internals.written_arguments(func, args, kwargs):
+    if internals.is_mutable(func):
         require(args[0] is x, "the tensor that it modifies to be sharded")
         local = contents_of(x, write=True).local
         func(local, *operands[1:], **kwargs)

@@ -12,8 +12,7 @@ from ..._core import upcast
 from ...torch_internals import Operator
 from ..dispatch import Function, function_rule, operator_rule, require
 from ..local import assemble, localize, replicate
-from ..tensor import is_split, layout_of
-from .operands import FULL_ROWS
+from ..tensor import FULL_ROWS, is_split, layout_of
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -11,18 +11,13 @@ from torch import Tensor
 from ..dispatch import require
 from ..layout import Layout, Split
 from ..local import localize, order_of
-from ..tensor import is_split, layout_of
+from ..tensor import FULL_ROWS, is_split, layout_of
 
 if TYPE_CHECKING:
     from ..._core import Group
 
 # The ``dim`` argument of a reduction.
 Dims = int | Sequence[int] | None
-# The text that completes "The rule needs ..." in a GatherWarning when all of a rule's sharded
-# operands are deferred views.
-FULL_ROWS = (
-    "a tensor sharded into complete rows, but an earlier view or reshape cut across the shards"
-)
 
 
 def common_layout(operands: Sequence[object], shape: Sequence[int]) -> Layout:

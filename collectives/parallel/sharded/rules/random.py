@@ -74,6 +74,6 @@ def _fill_randomly(func: Operator, x: Tensor, *args: object, **kwargs: object) -
     replaced_generators.pop(layout.exchange, None)
     template = torch.empty_strided(x.shape, x.stride(), dtype=x.dtype, device=x.device)
     values = relayout(func(template, *args, **kwargs), layout)
-    if internals.written_arguments(func, (x, *args), kwargs):
+    if internals.is_mutable(func):
         return x.copy_(values)
     return values.clone()  # Clone so that the other ranks' rows can be freed.

@@ -72,22 +72,12 @@ def reshape_splits(
         for factor in split.factors():  # Each mesh axis may end up sharding a different dimension.
             new_dim, new_split = _find_dimension(factor, period, new_shape)
             found[new_dim].append(new_split)
-    return {dim: _combine(parts) for dim, parts in found.items()}
+    return {dim: merge(parts) for dim, parts in found.items()}
 
 
 def _period(shape: Sequence[int], dim: int) -> int:
     """Return the number of elements after which the index along ``dim`` wraps back to zero."""
     return math.prod(shape[dim:])
-
-
-def _combine(splits: Sequence[Split]) -> Split:
-    """Combine splits that shard the same dimension along different mesh axes."""
-    if len(splits) == 1:
-        return splits[0]
-    factors = []
-    for split in splits:
-        factors += split.factors()
-    return merge(factors)
 
 
 def _find_dimension(split: Split, period: int, shape: Sequence[int]) -> tuple[int, Split]:
