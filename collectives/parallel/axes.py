@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING
 
 import torch.distributed as dist
 
+from .. import Exchange
 from ._core import adapter_of
 
-if TYPE_CHECKING:
-    from .. import Exchange
-
-Axis = str | int | None
-Dims = Mapping[int, Axis]  # Maps each tensor dimension to the mesh axis it's split along.
+type Axis = str | int | None
+type Dims = Mapping[int, Axis]  # Maps each tensor dimension to the mesh axis it's split along.
 
 
 def as_axes(axes: Axis | Sequence[Axis]) -> tuple[Axis, ...]:

@@ -2,18 +2,14 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+from contextlib import AbstractContextManager
+from typing import NamedTuple
 
 import torch
+from torch import Tensor
 
+from .. import Exchange
 from ._core import rank_error
-
-if TYPE_CHECKING:
-    from contextlib import AbstractContextManager
-
-    from torch import Tensor
-
-    from .. import Exchange
 
 
 def outside_of_capture() -> AbstractContextManager[object]:

@@ -11,13 +11,15 @@ import numbers
 import random
 import weakref
 import zlib
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
 
 import numpy as np
 import torch
 import torch.distributed as dist
+from torch import Tensor, nn
 
-from ..errors import ExchangeError, ExchangeMismatch
+from .. import Exchange
+from ..errors import CollectivesError, ExchangeError, ExchangeMismatch
 from ._core import (
     CallKey,
     checksum,
@@ -33,17 +35,8 @@ from ._core import (
     see_docs,
     set_rng_state,
 )
+from .axes import Axis
 from .captured_rng import captured_generator
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from torch import Tensor, nn
-
-    from .. import Exchange
-    from ..errors import CollectivesError
-    from .axes import Axis
-
 
 _SAMPLED_WEIGHTS = 8
 _VALUES_PER_WEIGHT = 256
@@ -112,7 +105,7 @@ def check_same_sample(
     **options: object,
 ) -> None:
     """Raise ``ExchangeMismatch`` on all ranks along ``axes`` if their batches differ."""
-    if is_replicated(tensors, exchange, axes, operation, **options):
+    if is_replicated(tensors, exchange, axes, operation, hint=_MODEL_ON_ONE_RANK, **options):
         return
     raise rank_error(
         exchange,

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import warnings
-from typing import TYPE_CHECKING, Any, get_args
+from collections.abc import Sequence
+from typing import Any, get_args
 
 from torch import Tensor, nn
 
+from .. import Exchange
 from ..errors import ArgumentError
 from ._core import disable_compile, pickled_class, rank_error
-from .axes import as_axes
+from .axes import Axis, as_axes
 from .consistency import comparable_inputs
 from .conversion import Attachment, find_conversions
 from .encoder import convert_encoders
@@ -21,13 +23,6 @@ from .huggingface.state import Method, TextConversion
 from .huggingface.trl_head import intercept_trl_head
 from .overrides import Override
 from .sequence import SequenceConversion
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from .. import Exchange
-    from .axes import Axis
-
 
 # When choosing which dimension of a patch grid to shard, accept any dimension whose largest shard
 # is within this factor of the smallest we could achieve.
@@ -147,7 +142,7 @@ def _check_not_converted(model: nn.Module) -> None:
 
 
 def _check_method(method: Method, axes: Sequence[Axis]) -> None:
-    if method not in get_args(Method):
+    if method not in get_args(Method.__value__):
         raise ArgumentError(
             f"context_parallel: method must be 'auto', 'ring' or 'ulysses', got {method!r}"
         )

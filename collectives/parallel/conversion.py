@@ -4,22 +4,18 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import nn
+from torch.utils.hooks import RemovableHandle
 
+from .. import Exchange
 from ..errors import ArgumentError, ContextError, TopologyError
 from ._core import disable_compile, endpoint_of, inline_or_skip, pickled_class
+from .axes import Axis
 from .consistency import warming_up
 from .overrides import Override
-
-if TYPE_CHECKING:
-    from torch.utils.hooks import RemovableHandle
-
-    from .. import Exchange
-    from .axes import Axis
-
 
 # The attribute that stores a model's conversions. It's pickled and deep-copied with the model.
 _CONVERSIONS = "_parallel_conversions"

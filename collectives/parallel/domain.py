@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from collections.abc import Mapping, Sequence
+from typing import Any
 
 import torch
 from torch import Tensor, nn
 
+from .. import Exchange
 from ..errors import ArgumentError
 from ._core import (
     check_captured_exchange,
@@ -18,6 +19,7 @@ from ._core import (
     pytree,
     rank_error,
 )
+from .axes import Dims
 from .captured_rng import outside_of_capture
 from .consistency import (
     check_fsdp_mesh,
@@ -38,12 +40,6 @@ from .huggingface.hub_kernels import guard_kernels
 from .overrides import Override
 from .sharded import ShardedTensor
 from .torch_internals import leaves_of_type
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from .. import Exchange
-    from .axes import Dims
 
 
 def domain_parallel[M: nn.Module](

@@ -6,17 +6,15 @@ skips that path for tensor subclasses, so a sharded input would get other values
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from ._core import pickled_class
+from .conversion import Conversion
 from .overrides import Override
 from .sharded import ShardedTensor, full_tensor
-
-if TYPE_CHECKING:
-    from .conversion import Conversion
 
 
 def convert_encoders(conversion: Conversion) -> None:

@@ -6,23 +6,19 @@ This module doesn't import transformers or accelerate. The code that patches a T
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Protocol
+from collections.abc import Sequence
+from typing import Any, Protocol
 
 import torch
+from torch import nn
 
+from .. import Context
 from .._runtime.process_group import GroupChoice, find_context
 from .._utils.duck_typing import has_attributes
 from ..errors import ArgumentError
 from ..exchange import Adapter
 from .axes import as_axes
 from .huggingface.trainer import replicate_accelerator, replicate_trainer
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from torch import nn
-
-    from .. import Context
 
 _HINT = (
     "Launch the script with torchrun or accelerate. If you aren't using GPUs, also pass"

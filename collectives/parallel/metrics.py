@@ -18,13 +18,15 @@ from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import wraps
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
 import numpy as np
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from .. import Exchange
+from ..errors import CollectivesError
 from ._core import (
     RandomStates,
     RankAndSize,
@@ -35,17 +37,12 @@ from ._core import (
     rank_error,
 )
 from .arguments import CallArguments, Parameters
-from .axes import spans_subgroup
+from .axes import Axis, spans_subgroup
 from .sharded import full_tensor
-
-if TYPE_CHECKING:
-    from .. import Exchange
-    from ..errors import CollectivesError
-    from .axes import Axis
 
 # Takes one of this rank's metric states and a process group, and returns that state from every rank
 # that should be counted.
-GatherState = Callable[..., list[Tensor]]
+type GatherState = Callable[..., list[Tensor]]
 
 
 def metric_sync_fn(exchange: Exchange, *, replicate: Axis | Sequence[Axis]) -> GatherState:

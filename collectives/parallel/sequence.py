@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import lru_cache
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 
+from .. import Exchange
+from ..topology import Topology
 from ._core import (
     Group,
     RankAndSize,
@@ -18,6 +21,7 @@ from ._core import (
     pickled_class,
     rank_error,
 )
+from .axes import Axis
 from .consistency import (
     check_fsdp_mesh,
     check_same_sample,
@@ -34,13 +38,6 @@ from .sharded.layout import Layout, Split
 from .sharded.local import relayout
 from .sharded.tensor import is_split
 from .torch_internals import disable_subclass_functions
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from .. import Exchange
-    from ..topology import Topology
-    from .axes import Axis
 
 _OPERATION = "context_parallel"
 _COMPARED_VALUES = 4096  # Number of elements per float tensor to compare across ranks.

@@ -5,20 +5,18 @@ Private APIs that the core also needs are wrapped there and imported through ``_
 
 from __future__ import annotations
 
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from functools import lru_cache, wraps
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any
 
 import torch
+from torch import Tensor
 
 from ._core import explain_missing_names, is_instance, pytree, require
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping, Sequence
-    from contextlib import AbstractContextManager
-
-    from torch import Tensor
     from torch._dynamo.types import DynamoCallback
 
 

@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator, Sequence
 from functools import lru_cache, partial
-from typing import TYPE_CHECKING
 
 from torch import Tensor, nn
 
 from ..overrides import Override
 from ..torch_internals import is_unobserved_parameter, module_hooks
 from .hub_kernels import is_kernel
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
 
 # Hooks and decorators from these packages process each token independently.
 _WRAPPERS = ("accelerate.", "collectives.", "deepspeed.", "torch.", "transformers.")

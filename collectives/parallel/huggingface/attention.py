@@ -8,10 +8,11 @@ when it recomputes the layer.
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
 from copy import copy
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from torch import Tensor, nn
 
@@ -23,17 +24,12 @@ from ..sharded.local_map import map_heads
 from ..torch_internals import disable_subclass_functions
 from .allowlist import is_from_transformers
 from .kernels import intercept_registered, intercepted
-from .masks import LazyMask, MaskRecipe
+from .masks import Band, LazyMask, MaskRecipe
 from .requirements import assumed_parameters
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from .masks import Band
-
-    # Returns the output, of shape (batch_size, seq_len, heads, head_dim), and the attention
-    # weights.
-    AttentionFunction = Callable[..., tuple[Tensor, Tensor | None]]
+# Returns the output, of shape (batch_size, seq_len, heads, head_dim), and the attention
+# weights.
+type AttentionFunction = Callable[..., tuple[Tensor, Tensor | None]]
 
 # Arguments that models pass down to every layer. They describe the batch as a whole, and SDPA
 # ignores them.

@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
+from collections.abc import Mapping
 
 # Some recurrent models use custom cache types, which we can only identify by argument name.
 CACHE_NAMES = ("cache", "cache_params", "past_key_values", "state")

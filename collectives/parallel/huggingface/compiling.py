@@ -8,20 +8,16 @@ graph or not at all. The other is the ``deprecate_kwarg`` decorator, whose wrapp
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import cache, partial
-from typing import TYPE_CHECKING, TypeGuard, cast
+from typing import TypeGuard, cast
 
 import torch
+from torch import nn
 
 from .._core import disable_compile, inline_or_skip, pickled_function
 from ..torch_internals import active_compiler, call_with_compiler
 from .allowlist import is_trusted
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from torch import nn
-
 
 _CHECKPOINT = "_gradient_checkpointing_func"  # private transformers API
 

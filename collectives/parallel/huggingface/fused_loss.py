@@ -9,9 +9,10 @@ replaced with ``_MissingLogits``.
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import Any, NoReturn, override
 
 import torch
 import torch.nn.functional as F  # noqa: N812 - the conventional alias
@@ -19,6 +20,7 @@ from torch import Tensor, nn
 from torch.distributed.fsdp import FSDPModule
 from torch.overrides import TorchFunctionMode
 
+from ... import Exchange
 from ...errors import ArgumentError
 from .. import torch_internals as internals
 from .._core import (
@@ -32,15 +34,10 @@ from .._core import (
     restore_method,
 )
 from ..overrides import Override
+from ..sequence import SequenceConversion
+from ..sharded.dispatch import Function
 from ..torch_internals import PrivateAten
 from .deferred_logits import DeferredLogits, cannot_fuse, defer_linear
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
-    from ... import Exchange
-    from ..sequence import SequenceConversion
-    from ..sharded.dispatch import Function
 
 aten = torch.ops.aten
 
@@ -156,18 +153,22 @@ class _MissingLogits(Tensor):
         logits.origin = where
         return logits
 
+    @override
     def __repr__(self) -> str:  # type: ignore[override]
         return f"MissingLogits(shape={tuple(self.shape)}, dtype={self.dtype})"
 
     # Tensor's versions of these methods would try to access the data pointer.
 
+    @override
     def __deepcopy__(self, memo: object) -> Tensor:
         return self.clone()
 
+    @override
     def __reduce_ex__(self, protocol: object) -> tuple[object, ...]:
         return _MissingLogits, (self.shape, self.dtype, self.device, self.origin)
 
     @classmethod
+    @override
     @disable_compile
     def __torch_function__(
         cls,
@@ -182,6 +183,7 @@ class _MissingLogits(Tensor):
             return func(*args, **kwargs or {})
 
     @classmethod
+    @override
     @disable_compile
     def __torch_dispatch__(  # type: ignore[override]
         cls,
@@ -233,6 +235,7 @@ class _DeferLinear(TorchFunctionMode):
     head: nn.Module
     where: Exchange
 
+    @override
     def __torch_function__(
         self,
         func: Function,

@@ -12,14 +12,12 @@ from __future__ import annotations
 import sys
 from functools import cache
 from types import MethodType
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from torch import nn
+
+from ..sharded.dispatch import Function
 from .kernels import intercepted
-
-if TYPE_CHECKING:
-    from torch import nn
-
-    from ..sharded.dispatch import Function
 
 # With a device_map, accelerate wraps forward and stores the original under the second name.
 _FORWARD_NAMES = ("forward", "_old_forward")

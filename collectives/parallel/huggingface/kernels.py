@@ -7,31 +7,27 @@ don't involve a sharded tensor.
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping
 from functools import partial, update_wrapper, wraps
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 
 from .._core import disable_compile, inline_or_skip
+from ..arguments import CallArguments
 from ..sharded import ShardedTensor, full_tensor, local_map
 from ..sharded.dispatch import Function
-from ..sharded.layout import Split
+from ..sharded.layout import Layout, Split
 from ..sharded.local import assemble, localize, replicate
 from ..sharded.local_map import map_heads
 from ..sharded.tensor import is_split, layout_of
 from ..torch_internals import disable_subclass_functions
 from .requirements import assumed_parameters, has_assumed_parameters
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
-    from ..arguments import CallArguments
-    from ..sharded.layout import Layout
-
-    # Maps each tensor parameter to its head dimension, or to None if it's shared by all heads.
-    HeadDims = Mapping[str, int | None]
+# Maps each tensor parameter to its head dimension, or to None if it's shared by all heads.
+type HeadDims = Mapping[str, int | None]
 
 
 @inline_or_skip

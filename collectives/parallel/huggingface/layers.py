@@ -18,11 +18,11 @@ parameter gradient is then a scaled partial sum, so averaging across ranks gives
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from enum import Enum, auto
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -36,8 +36,10 @@ from .._core import (
     rank_error,
     upcast,
 )
+from ..arguments import CallArguments
 from ..sharded import ShardedTensor, full_tensor
 from ..sharded.generators import seed_shard
+from ..sharded.layout import Layout, Split
 from ..sharded.local import assemble, linear_map, localize
 from ..sharded.tensor import is_split, layout_of
 from .allowlist import is_allowlisted
@@ -57,14 +59,7 @@ from .hub_kernels import guard_kernels
 from .kernels import has_sharded_argument
 from .masks import LazyMask, MaskRecipe
 from .routers import recorded_router_logits, records_router_logits, router_layout
-from .state import ProbedForward
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from ..arguments import CallArguments
-    from ..sharded.layout import Layout, Split
-    from .state import TextConversion, TokenArguments
+from .state import ProbedForward, TextConversion, TokenArguments
 
 _logger = logging.getLogger(__name__)
 

@@ -30,6 +30,7 @@ from .._core import (
     pytree,
     rank_error,
 )
+from ..arguments import CallArguments
 from ..consistency import comparable_inputs
 from ..conversion import AttachedForward
 from ..sharded import full_tensor
@@ -41,14 +42,12 @@ from .kernels import intercept_kernels
 from .layers import LayerForward
 from .masks import intercept_masks
 from .probe import probe
-from .state import running, running_conversion
+from .state import TextConversion, running, running_conversion
 
 if TYPE_CHECKING:
     from transformers import PreTrainedModel
     from transformers.utils.generic import ModelOutput
 
-    from ..arguments import CallArguments
-    from .state import TextConversion
 
 _TOKEN_ARGUMENTS = ("input_ids", "inputs_embeds")
 _UNSHARDED_ARGUMENTS = ("attention_mask", "position_ids")

@@ -15,31 +15,25 @@ sharded tensors, which is always correct.
 from __future__ import annotations
 
 import threading
-from collections.abc import Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from ...errors import ExchangeError
 from .._core import tensor_version
-from ..arguments import Parameters
+from ..arguments import CallArguments, Parameters
 from ..torch_internals import preserve_fsdp_forward_order
 from .allowlist import user_hooks
 from .attention import AttentionCall, LocalMask, Projections
 from .masks import LazyMask
-from .state import ProbedForward, TokenArguments, running
+from .state import ProbedForward, TextConversion, TokenArguments, running
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from ..arguments import CallArguments
-    from .state import TextConversion
-
-    # Transforms a tensor, given its token dimension.
-    TokenChange = Callable[[Tensor, int], Tensor]
+# Transforms a tensor, given its token dimension.
+type TokenChange = Callable[[Tensor, int], Tensor]
 
 # Other layer types, such as compressed attention, may mix tokens only in long sequences, which the
 # probe wouldn't detect.

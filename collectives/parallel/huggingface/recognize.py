@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, cast
 
+from torch import nn
+
 from ...errors import ArgumentError
 from .requirements import CONFIG_ATTRIBUTES, TRANSFORMERS, check_attributes, check_library
 from .state import find_text_model
 
 if TYPE_CHECKING:
-    from torch import nn
     from transformers import PreTrainedModel
+
 
 _WITHOUT_TRANSFORMERS = (
     "pass embedding=model.get_input_embeddings(), which is slower but doesn't depend on"

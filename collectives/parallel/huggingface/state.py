@@ -3,9 +3,14 @@
 from __future__ import annotations
 
 import threading
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Literal, NamedTuple, cast
 
+from torch import Tensor, nn
+
+from ... import Exchange
 from .._core import disable_compile, pickled_class
+from ..axes import Axis
 from ..conversion import AttachedForward
 from ..sequence import SequenceConversion
 from .compiling import intercept_checkpoint, restore_checkpoint
@@ -13,15 +18,10 @@ from .hub_kernels import guard_kernels
 from .trl_head import intercept_trl_head
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from torch import Tensor, nn
     from transformers import PreTrainedModel
 
-    from ... import Exchange
-    from ..axes import Axis
 
-Method = Literal["auto", "ring", "ulysses"]
+type Method = Literal["auto", "ring", "ulysses"]
 
 
 @pickled_class("parallel.token_arguments")

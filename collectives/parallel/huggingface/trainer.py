@@ -17,16 +17,18 @@ so.
 from __future__ import annotations
 
 import sys
-from contextlib import nullcontext
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from functools import partial, wraps
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias, override
 
 import torch
 from torch import Tensor, nn
 from torch.distributed.fsdp import FSDPModule, FullyShardedDataParallel
 from torch.nn.parallel import DistributedDataParallel
 
+from ... import Exchange
 from .._core import (
     Group,
     RankAndSize,
@@ -36,17 +38,10 @@ from .._core import (
     pytree,
     rank_error,
 )
-from ..conversion import find_conversions
+from ..axes import Axis
+from ..conversion import Conversion, find_conversions
 from ..sharded import full_tensor
 from . import requirements
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-    from contextlib import AbstractContextManager
-
-    from ... import Exchange
-    from ..axes import Axis
-    from ..conversion import Conversion
 
 # These packages are optional, so type checkers can't see their classes.
 type Trainer = Any
@@ -408,17 +403,21 @@ class _ReplicaAccelerator(_AcceleratorBase):  # type: ignore[misc]
         return self.replica_finder.find()
 
     @property
+    @override
     def num_processes(self) -> int:
         return self.replicas.size
 
     @property
+    @override
     def process_index(self) -> int:
         return self.replicas.rank
 
     @property
+    @override
     def is_last_process(self) -> bool:
         return bool(self.state.is_last_process)
 
+    @override
     def prepare_model(self, model: nn.Module, *args: object, **kwargs: object) -> object:
         # After evaluate(), accelerate considers the model prepared and wouldn't wrap it in DDP.
         is_for_training = not kwargs.get("evaluation_mode")
@@ -426,21 +425,25 @@ class _ReplicaAccelerator(_AcceleratorBase):  # type: ignore[misc]
             vars(model).pop("_is_accelerate_prepared", None)
         return super().prepare_model(model, *args, **kwargs)
 
+    @override
     def backward(self, *args: object, **kwargs: object) -> object:
         if self.check_wrapped is not None:
             self.check_wrapped()
         return super().backward(*args, **kwargs)
 
+    @override
     def prepare_data_loader(self, *args: object, **kwargs: object) -> PreparedLoader:
         loader = super().prepare_data_loader(*args, **kwargs)
         _seed_workers_by_replica(loader, self.replicas)
         return self.adapt_loader_to_replicas(loader)
 
+    @override
     def prepare_scheduler(self, *args: object, **kwargs: object) -> PreparedScheduler:
         scheduler = super().prepare_scheduler(*args, **kwargs)
         _step_once_per_replica(scheduler, self)
         return scheduler
 
+    @override
     def skip_first_batches(self, *args: object, **kwargs: object) -> PreparedLoader:
         return self.adapt_loader_to_replicas(super().skip_first_batches(*args, **kwargs))
 
@@ -458,6 +461,7 @@ class _ReplicaAccelerator(_AcceleratorBase):  # type: ignore[misc]
             )
         return loader
 
+    @override
     def join_uneven_inputs(
         self, joinables: object, even_batches: bool | None = None
     ) -> AbstractContextManager[object]:
@@ -467,6 +471,7 @@ class _ReplicaAccelerator(_AcceleratorBase):  # type: ignore[misc]
             return nullcontext()
         return super().join_uneven_inputs(joinables, even_batches)  # type: ignore[no-any-return]
 
+    @override
     def check_trigger(self) -> bool:
         # If only one rank set the trigger, the other ranks in its replica still have to stop.
         flag = self.flag_tensor
@@ -475,6 +480,7 @@ class _ReplicaAccelerator(_AcceleratorBase):  # type: ignore[misc]
         self.flag_tensor = super().reduce(flag, "sum")  # Reduces over all ranks, not replicas.
         return bool(super().check_trigger())
 
+    @override
     def on_process(
         self, function: Callable[..., object] | None = None, process_index: int | None = None
     ) -> Callable[..., object]:
@@ -489,18 +495,21 @@ class _ReplicaAccelerator(_AcceleratorBase):  # type: ignore[misc]
 
         return on_first_rank_of_replica
 
+    @override
     def profile(self, profile_handler: object = None) -> object:
         # Trace files are named after process_index, which is the same for all ranks in a replica.
         # Use the global rank so that they don't overwrite each other's files.
         original = super().profile.__func__
         return original(_WithGlobalRank(self), profile_handler)
 
+    @override
     def split_between_processes(self, *args: object, **kwargs: object) -> object:
         # We can pass self here, since this PartialState method only reads attributes that an
         # Accelerator also has.
         state_class = sys.modules["accelerate"].PartialState
         return state_class.split_between_processes(self, *args, **kwargs)
 
+    @override
     def gather(self, tensor: object) -> object:
         replicas = self.replicas
         # Flatten first, because accelerate gathers each list item separately, even in a list of
@@ -511,6 +520,7 @@ class _ReplicaAccelerator(_AcceleratorBase):  # type: ignore[misc]
                 leaves = replicas.exchange.all_gather(leaves, axis=replicas.group.mesh.axes[axis])
         return pytree.tree_unflatten(leaves, spec)
 
+    @override
     def gather_for_metrics(self, input_data: object, use_gather_object: bool = False) -> object:
         # The original method drops the samples that pad the last batch. For tensors, it calls
         # self.gather.
@@ -529,6 +539,7 @@ class _ReplicaAccelerator(_AcceleratorBase):  # type: ignore[misc]
         contribution = data if replicas.is_first else []
         return original(contribution, use_gather_object=True)
 
+    @override
     def reduce(self, tensor: object, reduction: str = "sum", scale: float = 1.0) -> object:
         # Like accelerate, we return a copy and ignore `scale`, which is meant for XLA.
         op: Any = reduction if reduction in ("mean", "max") else "sum"

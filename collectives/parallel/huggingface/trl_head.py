@@ -11,18 +11,15 @@ from __future__ import annotations
 
 import sys
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+import torch
 from torch import Tensor
 
 from ..arguments import Parameters
 from ..sharded import full_tensor, local_map
+from ..sharded.dispatch import Function
 from .kernels import intercepted
-
-if TYPE_CHECKING:
-    import torch
-
-    from ..sharded.dispatch import Function
 
 # Maps each of the head's tensor arguments to its token dimension, or None if it doesn't have one.
 _TOKEN_DIMS = {

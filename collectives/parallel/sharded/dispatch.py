@@ -29,7 +29,7 @@ from .. import torch_internals as internals
 from ..torch_internals import Operator, OperatorPacket
 from .gather_debug import RuleRejection, current_operation, current_rejection
 
-Function = Callable[..., Any]
+type Function = Callable[..., Any]
 
 
 class OpCategory(Enum):

@@ -6,18 +6,16 @@ import math
 import warnings
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Literal, NamedTuple, get_args
+from typing import Literal, NamedTuple, get_args
+
+from torch import Tensor
 
 from ...errors import ArgumentError, GatherWarning
 from .._core import at_rank, find_call_site
 from ..torch_internals import Operator
+from .layout import Layout
 
-if TYPE_CHECKING:
-    from torch import Tensor
-
-    from .layout import Layout
-
-DebugMode = Literal["warn", "error", "ignore"]
+type DebugMode = Literal["warn", "error", "ignore"]
 
 
 class RuleRejection(NamedTuple):
@@ -73,7 +71,7 @@ def set_gather_debug_mode(mode: DebugMode, min_bytes: int = 2**20) -> None:
 
     Source: ``torch.cuda.set_sync_debug_mode``.
     """
-    if mode not in get_args(DebugMode):
+    if mode not in get_args(DebugMode.__value__):
         raise ArgumentError(
             f"set_gather_debug_mode: mode must be 'warn', 'error' or 'ignore', got {mode!r}"
         )

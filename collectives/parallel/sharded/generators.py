@@ -7,18 +7,14 @@ get the same dropout mask.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 import torch
 
 from .._core import disable_compile, get_rng_state, is_capturing, rank_error, set_rng_state
 from ..captured_rng import captured_generator
 from ..consistency import replaced_generators
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from .layout import Layout
+from .layout import Layout
 
 
 def sample_local_seed(layout: Layout) -> int:

@@ -16,22 +16,19 @@ peer to row 2's gradient.
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
 from functools import lru_cache, partial
 from itertools import accumulate, pairwise
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple
+from typing import Any, Literal, NamedTuple, override
 
 import torch
 from torch import Tensor
 
+from ... import Exchange
 from .._core import disable_compile, send_and_receive
+from .layout import Split
 from .saving import call_without_saving
 from .transfer import communicating, concatenate_rows, memory_format_of, shape_with_rows
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from ... import Exchange
-    from .layout import Split
 
 
 class Piece(NamedTuple):
@@ -279,6 +276,7 @@ class _Extend(torch.autograd.Function):
     """Builds a tile from a shard and the pieces that :func:`_fetch` received."""
 
     @staticmethod
+    @override
     def forward(
         ctx: Any, x: Tensor, exchange: Exchange, halo: HaloGeometry, received: Sequence[Tensor]
     ) -> Tensor:
@@ -292,6 +290,7 @@ class _Extend(torch.autograd.Function):
         return _join(x, halo, received)
 
     @staticmethod
+    @override
     @disable_compile
     def backward(ctx: Any, grad: Tensor | None) -> tuple[Tensor | None, None, None, None]:
         _ = ctx.saved_tensors  # Triggers recomputation if we're inside an activation checkpoint.
@@ -308,6 +307,7 @@ class _Fold(torch.autograd.Function):
     """
 
     @staticmethod
+    @override
     def forward(
         ctx: Any,
         tile: Tensor,
@@ -322,6 +322,7 @@ class _Fold(torch.autograd.Function):
         return _fold(tile, exchange, halo, memory_format)
 
     @staticmethod
+    @override
     @disable_compile
     def backward(ctx: Any, grad: Tensor | None) -> tuple[Tensor | None, None, None, None]:
         _ = ctx.saved_tensors

@@ -39,21 +39,19 @@ store them in arrays.
 from __future__ import annotations
 
 import math
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import TYPE_CHECKING, cast
+from typing import cast
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping, Sequence
+from ... import Exchange
+from ...topology import Cartesian
+from .._core import Group
 
-    from ... import Exchange
-    from ...topology import Cartesian
-    from .._core import Group
-
-Integers = NDArray[np.int64]
+type Integers = NDArray[np.int64]
 
 
 class Split:

@@ -17,12 +17,14 @@ gradient. The backward pass sums these across ranks.
 from __future__ import annotations
 
 import math
+from collections.abc import Callable, Sequence
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast, override
 
 import torch
 from torch import Tensor
 
+from ...topology import Cartesian
 from .. import torch_internals as internals
 from .._core import (
     disable_compile,
@@ -50,14 +52,9 @@ from .tensor import (
 )
 from .transfer import destination_dims, redistribute, sum_over
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from ...topology import Cartesian
-
 # A tensor's dimensions in memory order, from outermost to innermost, e.g. (0, 2, 3, 1) for
 # channels-last. None means contiguous.
-Order = tuple[int, ...] | None
+type Order = tuple[int, ...] | None
 
 
 @disable_compile
@@ -272,6 +269,7 @@ class _LinearMap(torch.autograd.Function):
     """The autograd function behind :func:`linear_map`."""
 
     @staticmethod
+    @override
     def forward(
         ctx: Any,
         x: Tensor,
@@ -284,6 +282,7 @@ class _LinearMap(torch.autograd.Function):
         return forward(x)
 
     @staticmethod
+    @override
     @disable_compile
     def backward(ctx: Any, grad: Tensor | None) -> tuple[Tensor | None, None, None]:
         """Apply the custom ``backward`` function, unless the gradient is ``None``."""

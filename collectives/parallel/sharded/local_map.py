@@ -8,15 +8,18 @@ grouped-query attention with 8 query heads and 4 key heads on 2 ranks. There are
 from __future__ import annotations
 
 import math
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache, partial
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import torch
 from torch import Tensor
-from torch.autograd.graph import get_gradient_edge
+from torch.autograd.graph import Node, get_gradient_edge
 
-from .._core import disable_compile, pytree, rank_error, tensor_version, walk
+from ... import Exchange
+from ...errors import CollectivesError
+from .._core import Group, disable_compile, pytree, rank_error, tensor_version, walk
 from ..torch_internals import disable_subclass_functions, leaves_of_type
 from .dispatch import Function
 from .gather_debug import current_operation
@@ -25,18 +28,9 @@ from .layout import Layout, Split
 from .local import assemble, full_tensor, localize, relayout, replicate
 from .tensor import ShardedTensor, is_split, layout_of
 
-if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping, Sequence
-
-    from torch.autograd.graph import Node
-
-    from ... import Exchange
-    from ...errors import CollectivesError
-    from .._core import Group
-
-InDims = int | tuple[int | None, ...]
-OutDim = int | Literal["sum"]
-OutDims = OutDim | tuple[OutDim, ...]
+type InDims = int | tuple[int | None, ...]
+type OutDim = int | Literal["sum"]
+type OutDims = OutDim | tuple[OutDim, ...]
 
 _PASS_AS_ARGUMENT = (
     "Pass the tensor as an argument, and give it a separate entry in in_dims: None if it doesn't"

@@ -17,7 +17,7 @@ from .._core import disable_compile, inside_checkpoint, tensor_version
 from .tensor import Geometry, geometry_of
 
 # A function that retrieves a saved tensor during backward.
-_Loader = Callable[[], Tensor]
+type _Loader = Callable[[], Tensor]
 
 
 def call_without_saving(

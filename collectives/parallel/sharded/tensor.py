@@ -5,19 +5,17 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple, override
 
 import torch
 from torch import Tensor
 
+from ...errors import CollectivesError
 from .. import torch_internals as internals
 from .._core import disable_compile, inside_backward, rank_error
+from ..torch_internals import Operator
 from .dispatch import Function, NoRuleError, call_function, call_operator
-
-if TYPE_CHECKING:
-    from ...errors import CollectivesError
-    from ..torch_internals import Operator
-    from .layout import Layout
+from .layout import Layout
 
 # A meta tensor of this size is big enough for any view, and doesn't use any memory.
 _META_STORAGE_SIZE = 2**48
@@ -132,6 +130,7 @@ class ShardedTensor(Tensor):
 
     # Without disable_compile, Dynamo would compile fragments of the rules and lose gradients.
     @classmethod
+    @override
     @disable_compile
     def __torch_function__(
         cls,
@@ -151,6 +150,7 @@ class ShardedTensor(Tensor):
         return convert_result(_unmixed_class(cls), lambda: result, ())
 
     @classmethod
+    @override
     @disable_compile
     def __torch_dispatch__(  # type: ignore[override]
         cls,
@@ -163,6 +163,7 @@ class ShardedTensor(Tensor):
             keep_for_current_stream(args)
         return call_operator(func, args, kwargs or {})
 
+    @override
     def __repr__(self) -> str:  # type: ignore[override]
         # Don't show the values, since printing has to work when only one rank does it.
         sharding = "deferred view"
@@ -172,6 +173,7 @@ class ShardedTensor(Tensor):
             sharding = f"rows per rank={counts}"
         return f"ShardedTensor(shape={tuple(self.shape)}, dtype={self.dtype}, {sharding})"
 
+    @override
     def __format__(self, format_spec: str) -> str:
         if self.dim() == 0:
             return format(self.item(), format_spec)
@@ -180,6 +182,7 @@ class ShardedTensor(Tensor):
     def __copy__(self) -> Tensor:
         return self.detach().requires_grad_(self.requires_grad)
 
+    @override
     def __deepcopy__(self, memo: dict[int, object]) -> Tensor:
         copy = self.detach().clone()
         copy.requires_grad_(self.requires_grad)
@@ -187,6 +190,7 @@ class ShardedTensor(Tensor):
             copy.grad = self.grad.clone()
         return copy
 
+    @override
     def as_subclass(self, cls: type[Tensor]) -> Any:
         """Return an alias that is an instance of both ``cls`` and ``ShardedTensor``."""
         with internals.disable_subclass_functions():

@@ -7,21 +7,17 @@ the backward pass already runs in the same order everywhere. That's why sharded 
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
 
 import numpy as np
 import torch
 from torch import Tensor
 
+from ... import Exchange
 from ...errors import ExchangeError
 from .._core import CHANNELS_LAST, endpoint_of, send_and_receive, upcast, upload
 from .layout import Integers, Layout, Split, overlay
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from ... import Exchange
 
 # We copy up to this many runs with cat. Beyond that, we build an index and use index_select.
 _MAX_CONCATENATED_RUNS = 16

@@ -6,7 +6,8 @@ can also work along a sharded dimension are registered in ``reductions``.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from collections.abc import Mapping, Sequence
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -18,9 +19,6 @@ from ..dispatch import NoRuleError, operator_rule, require
 from ..local import assemble, localize, replicate
 from ..tensor import FULL_ROWS, contents_of, geometry_of, is_split, layout_of
 from .operands import fits, negative_dim, negative_dims
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
 
 aten = torch.ops.aten
 

@@ -8,7 +8,7 @@ the keys and values.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 import torch.nn.functional as F  # noqa: N812 - the conventional alias
@@ -17,13 +17,10 @@ from torch import Tensor
 from ..._core import RingSequence, autocast_inputs
 from ..dispatch import Function, function_rule, require
 from ..generators import seed_shard
-from ..layout import Split
+from ..layout import Layout, Split
 from ..local import assemble, localize, relayout, replicate
 from ..tensor import ShardedTensor, is_split, layout_of
 from .operands import fits, is_sharded_along, split_within, without_empty_shards
-
-if TYPE_CHECKING:
-    from ..layout import Layout
 
 _HEADS = -3
 _TOKENS = -2

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from itertools import repeat
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 
 from ... import torch_internals as internals
@@ -16,9 +17,6 @@ from ..gather_debug import report_gather
 from ..local import full_tensor, gather_base_and_view, order_of, replicate, wrap
 from ..tensor import ShardedTensor, contents_of, is_split, unsupported, with_class_of
 from ..transfer import redistribute
-
-if TYPE_CHECKING:
-    from numpy.typing import NDArray
 
 aten = torch.ops.aten
 

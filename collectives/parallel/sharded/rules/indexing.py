@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from types import EllipsisType
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 import torch
 from torch import Tensor
 
+from .... import Exchange
 from ..._core import upload
 from ...torch_internals import Operator, PrivateAten
 from ..dispatch import Function, NoRuleError, function_rule, operator_rule, require
@@ -28,17 +29,12 @@ from .operands import (
     row_slice,
 )
 
-if TYPE_CHECKING:
-    from collections.abc import Collection
-
-    from .... import Exchange
-
 aten = torch.ops.aten
 
 # The part of an index such as x[0, :, mask] that applies to one dimension.
-_Item = int | slice | Tensor
+type _Item = int | slice | Tensor
 # Maps dimensions to the tensors that index them.
-_Indices = Mapping[int, Tensor]
+type _Indices = Mapping[int, Tensor]
 _ALL = slice(None)
 
 # Requirements shared by x[mask] and x[mask] = value.

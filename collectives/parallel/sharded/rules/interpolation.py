@@ -8,7 +8,8 @@ and its first output row is ``0.25 * x[1] + 0.75 * x[2]``.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from collections.abc import Mapping
+from typing import Any
 
 import torch
 import torch.nn.functional as F  # noqa: N812 - the conventional alias
@@ -20,9 +21,6 @@ from ..local import assemble
 from ..tensor import layout_of
 from .operands import append_dims, require_only_spatial_splits, single_element, spatial_dims
 from .tiles import apply_to_tile, first_channels_last, option_at, output_layout
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 _LINEAR_MODES = ("linear", "bilinear", "trilinear")
 _NEAREST_MODES = ("nearest", "nearest-exact")

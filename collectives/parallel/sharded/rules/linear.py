@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Mapping
 
 import torch
 import torch.nn.functional as F  # noqa: N812 - the conventional alias
@@ -11,13 +11,9 @@ from torch import Tensor
 from ..._core import upcast
 from ...torch_internals import Operator
 from ..dispatch import Function, function_rule, operator_rule, require
+from ..layout import Layout
 from ..local import assemble, localize, replicate
 from ..tensor import FULL_ROWS, is_split, layout_of
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from ..layout import Layout
 
 aten = torch.ops.aten
 

@@ -13,8 +13,9 @@ the input gradient of fp16/bf16 tensors only once.
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any, override
 
 import torch
 import torch.nn.functional as F  # noqa: N812 - the conventional alias
@@ -22,6 +23,7 @@ from torch import Tensor
 
 from ..._core import disable_compile, upcast
 from ..dispatch import Function, function_rule, require
+from ..layout import Layout
 from ..local import assemble, localize, relayout, replicate
 from ..tensor import ShardedTensor, layout_of
 from ..transfer import communicating, memory_format_of, sum_over
@@ -35,11 +37,6 @@ from .batch_norm_kernels import (
 )
 from .operands import channel_dim, require_only_spatial_splits, without_empty_shards
 from .reductions import sharded_mean
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from ..layout import Layout
 
 
 @function_rule(F.batch_norm)
@@ -273,6 +270,7 @@ class _Moments(torch.autograd.Function):
     """
 
     @staticmethod
+    @override
     def forward(ctx: Any, x: Tensor) -> tuple[Tensor, Tensor, Tensor]:
         # The dtype of the running statistics determines the dtype of the results.
         dtype = torch.promote_types(x.dtype, torch.float32)
@@ -285,6 +283,7 @@ class _Moments(torch.autograd.Function):
         return mean, var, proxy
 
     @staticmethod
+    @override
     def backward(
         ctx: Any, grad_mean: Tensor | None, grad_var: Tensor | None, grad_proxy: Tensor | None
     ) -> Tensor | None:
@@ -311,6 +310,7 @@ class _Affine(torch.autograd.Function):
     """Computes ``(x - center) * scale + shift`` per channel. ``center`` gets no gradient."""
 
     @staticmethod
+    @override
     def forward(
         ctx: Any, x: Tensor, _proxy: Tensor, center: Tensor, scale: Tensor, shift: Tensor
     ) -> Tensor:
@@ -321,6 +321,7 @@ class _Affine(torch.autograd.Function):
         return F.batch_norm(x, center, var, weight=scale, bias=shift, eps=1.0)
 
     @staticmethod
+    @override
     def backward(ctx: Any, grad: Tensor | None) -> tuple[Tensor | None, ...]:
         if grad is None:
             return (None,) * 5
@@ -396,6 +397,7 @@ class _BatchNorm(torch.autograd.Function):
     """
 
     @staticmethod
+    @override
     def forward(
         ctx: Any,
         x: Tensor,
@@ -434,6 +436,7 @@ class _BatchNorm(torch.autograd.Function):
         return kernels.normalize(dense, statistics, weight, bias)
 
     @staticmethod
+    @override
     @disable_compile
     def backward(ctx: Any, grad: Tensor | None) -> tuple[Tensor | None, ...]:
         x, weight, mean, invstd = ctx.saved_tensors

@@ -3,21 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, cast
+from typing import cast
 
 import torch
 from torch import Tensor
 
+from ..._core import Group
 from ..dispatch import require
 from ..layout import Layout, Split
 from ..local import localize, order_of
 from ..tensor import FULL_ROWS, is_split, layout_of
 
-if TYPE_CHECKING:
-    from ..._core import Group
-
 # The ``dim`` argument of a reduction.
-Dims = int | Sequence[int] | None
+type Dims = int | Sequence[int] | None
 
 
 def common_layout(operands: Sequence[object], shape: Sequence[int]) -> Layout:

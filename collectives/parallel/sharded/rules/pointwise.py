@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from collections.abc import Mapping, Sequence
+from typing import Any
 
 import torch
 import torch.nn.functional as F  # noqa: N812 - the conventional alias
@@ -15,9 +16,6 @@ from ..dispatch import Function, OpCategory, function_rule, operator_rule, requi
 from ..local import assemble, order_of, wrap
 from ..tensor import ShardedTensor, contents_of, geometry_of, layout_of
 from .operands import broadcast_shape, common_layout, localize_if_tensor
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
 
 aten = torch.ops.aten
 

@@ -23,7 +23,7 @@ from .operands import Dims, negative_dim, negative_dims, require_split, single_e
 aten = torch.ops.aten
 
 # Called as reduce(x, dims, keepdim).
-_Reduction = Callable[[Tensor, list[int], bool], Tensor]
+type _Reduction = Callable[[Tensor, list[int], bool], Tensor]
 
 
 @operator_rule(

@@ -17,13 +17,10 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from typing import TYPE_CHECKING
+from collections.abc import Mapping, Sequence
 
 from ..dispatch import NoRuleError, require
 from ..layout import Split, merge
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
 
 
 def reshape_splits(

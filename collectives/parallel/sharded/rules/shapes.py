@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import Tensor
 
 from ...torch_internals import Operator
 from ..dispatch import operator_rule, require
-from ..layout import Split, concatenate
+from ..layout import Layout, Split, concatenate
 from ..local import assemble, localize, order_of, wrap
 from ..tensor import contents_of, is_split, layout_of
 from .operands import (
@@ -21,9 +21,6 @@ from .operands import (
     require_split,
     split_within,
 )
-
-if TYPE_CHECKING:
-    from ..layout import Layout
 
 aten = torch.ops.aten
 

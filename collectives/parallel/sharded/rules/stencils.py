@@ -22,7 +22,7 @@ from .tiles import apply_to_tile, option_at, output_layout, shifted, slide
 from .windows import PaddedWindow, Padding, TransposedWindow, Window
 
 # An option such as ``stride``, with either one value for all spatial dimensions or one for each.
-_Sizes = int | Sequence[int]
+type _Sizes = int | Sequence[int]
 
 
 def _extent(kernel_size: _Sizes, dilation: _Sizes, dim: int) -> int:

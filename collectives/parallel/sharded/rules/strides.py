@@ -7,14 +7,13 @@ bytes, because a view's dtype can differ from its base's.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 import torch
 
-if TYPE_CHECKING:
-    from ..layout import Integers
-    from ..tensor import Geometry
+from ..layout import Integers
+from ..tensor import Geometry
 
 
 class _MemoryDim(NamedTuple):

@@ -5,8 +5,11 @@ from __future__ import annotations
 import operator
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
+from torch import Tensor
+
+from ..._core import Group
 from ..dispatch import Function, require
 from ..halos import HaloGeometry, apply_with_halos, plan_halo, rows_by_rank
 from ..layout import Layout, Split
@@ -14,12 +17,6 @@ from ..local import assemble, localize, replicate
 from ..tensor import layout_of
 from .operands import is_channels_last
 from .windows import PaddedWindow, Padding, Stencil, Window
-
-if TYPE_CHECKING:
-    from torch import Tensor
-
-    from ..._core import Group
-
 
 # With these stencils, each output row only depends on the input row with the same index.
 _IDENTITIES = (

@@ -6,9 +6,9 @@ we store its base's shard and apply the operation when the view is read. See ``C
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, NamedTuple, cast
+from typing import Any, NamedTuple, cast
 
 import numpy as np
 import torch
@@ -31,9 +31,6 @@ from ..tensor import (
 from .operands import fits, is_sharded_along, negative_dim, row_slice
 from .reshapes import reshape_splits
 from .strides import in_dense_copy
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 aten = torch.ops.aten
 
@@ -250,7 +247,7 @@ def _sliced_rows(
     return dim, rows
 
 
-_MakeView = Callable[[_ViewCall, Layout], Contents]
+type _MakeView = Callable[[_ViewCall, Layout], Contents]
 _LOCAL_VIEWS: dict[Operator | OperatorPacket, _MakeView] = {
     aten.alias: _ViewCall.on_shard,
     aten.detach: _ViewCall.on_shard,

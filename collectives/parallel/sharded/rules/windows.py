@@ -8,10 +8,8 @@ both forward and backward, so for convolutions we include the padding in the til
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple, Protocol
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
+from collections.abc import Iterator
+from typing import NamedTuple, Protocol
 
 
 class Stencil(Protocol):
