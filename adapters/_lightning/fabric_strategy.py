@@ -21,7 +21,7 @@ from collectives._rank_local.save_load import (
 from collectives._rank_local.state import find_rank_local_state
 from collectives._training.coordination import world_exchange
 from collectives._training.ddp import needs_ddp, optimized_parameters
-from collectives._utils.overrides import override, restore
+from collectives._utils.patching import patch_method, restore_method
 from collectives._utils.reporting import RankAndSize
 from collectives._utils.torch_internals import ignored_by_ddp
 
@@ -64,7 +64,7 @@ class RankLocalMixin(RankLocalMixinBase):
         sync_scaler(self.precision, local_state.exchange)
         control = internals.backward_sync_control(self)
         if control is not None:
-            override(control, "no_backward_sync", _no_backward_sync)
+            patch_method(control, "no_backward_sync", _no_backward_sync)
 
     def process_dataloader(self, dataloader: Any) -> Any:
         """Check that a loader's sampler matches ``samples=``."""
@@ -167,11 +167,11 @@ class RankLocalMixin(RankLocalMixinBase):
             return checkpoint
 
         # Fabric's method both reads and applies the checkpoint. We only replace the reading.
-        override(self.checkpoint_io, "load_checkpoint", read_shard)
+        patch_method(self.checkpoint_io, "load_checkpoint", read_shard)
         try:
             return super().load_checkpoint(path, state, *args, **options)
         finally:
-            restore(self.checkpoint_io, "load_checkpoint")
+            restore_method(self.checkpoint_io, "load_checkpoint")
 
     def _find_local_state_in(self, state: dict[str, Any]) -> RankLocalState | None:
         """Return the rank-local state of the first module in ``state`` that has one.

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from torch import distributed as dist
 
-from collectives._utils.overrides import override, restore
+from collectives._utils.patching import patch_method, restore_method
 from collectives.errors import ExchangeError
 
 from . import internals
@@ -85,7 +85,7 @@ class Preemption(Callback):
             # waiting for it at a sync point.
             install_callback(trainer)
             for target, name, wrapper in _wrappers(trainer):
-                override(target, name, wrapper)
+                patch_method(target, name, wrapper)
             # Block it now, since configure_optimizers may call estimated_stepping_batches, which
             # starts the DataLoader workers.
             self._blocked = block_requeue_signal(trainer)
@@ -120,14 +120,14 @@ class Preemption(Callback):
         if is_rank_lost and dist.is_initialized() and is_plain_ddp(trainer.strategy):
             broken = weakref.ref(dist.group.WORLD)
             for name in ("barrier", "broadcast", "reduce_boolean_decision"):
-                override(trainer.strategy, name, partial(_unless_broken, broken))
+                patch_method(trainer.strategy, name, partial(_unless_broken, broken))
         self.teardown(trainer)
 
     def teardown(self, trainer: Any, *_: Any, **__: Any) -> None:
         """Unwrap the loops, and handle any signals received since the last sync point."""
         self.on_train_end()
         for target, name, _wrapper in _wrappers(trainer):
-            restore(target, name)
+            restore_method(target, name)
         signals = self.signals
         self.signals = None
         if signals is not None:

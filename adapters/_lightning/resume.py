@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from collectives._data.even_steps import resumes_stream
 from collectives._data.order import STATE_KEY
-from collectives._utils.overrides import override, restore
+from collectives._utils.patching import patch_method, restore_method
 from collectives._utils.torch_internals import (
     has_dataset_state,
     read_loader_state,
@@ -170,9 +170,9 @@ class SamplerPosition:
 
     def _record(self, record: State) -> None:
         # A callback's hook wouldn't do, since we remove our callback before fit returns.
-        restore(self._trainer.fit_loop, "on_save_checkpoint")
+        restore_method(self._trainer.fit_loop, "on_save_checkpoint")
         if any(record["options"]):
-            override(self._trainer.fit_loop, "on_save_checkpoint", partial(_add_record, record))
+            patch_method(self._trainer.fit_loop, "on_save_checkpoint", partial(_add_record, record))
 
 
 def _add_record(record: State, loop: FitLoop, get_state: Callable[[], State]) -> State:

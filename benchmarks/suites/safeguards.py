@@ -14,7 +14,7 @@ import torch
 import torch.distributed as dist
 from torch.utils.data import DataLoader, TensorDataset
 
-from collectives._utils.overrides import restore
+from collectives._utils.patching import restore_method
 from examples.exchange_lightning import Model
 
 from ..harness import Times, device, format_ratio, format_table, is_tiny, run_ranks, synchronize
@@ -52,7 +52,7 @@ def seconds_per_step(*, safeguards: bool) -> float:
     )
     model = TimedModel()
     if not safeguards:  # Delay the callback until the first exchange, too late for safeguards.
-        restore(model, "configure_callbacks")
+        restore_method(model, "configure_callbacks")
     samples = 128 if is_tiny() else 2048
     dataset = TensorDataset(torch.rand(samples, 8))
     trainer.fit(model, DataLoader(dataset, batch_size=32))

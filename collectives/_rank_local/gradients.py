@@ -15,7 +15,7 @@ from torch.utils.hooks import unserializable_hook
 
 from .._operations.host_values import CallKey, all_reduce_max
 from .._protocol.messages import differentiable
-from .._utils.overrides import override, restore
+from .._utils.patching import patch_method, restore_method
 from .._utils.pickling import pickled_function
 from .._utils.precision import widest_float
 from .._utils.torch_internals import SCALER_UNSCALE_METHOD, preserve_version_counter
@@ -175,11 +175,11 @@ def local_norm(parameters: Iterable[Tensor], norm_type: float, device: torch.dev
 def share_overflows(scaler: object, exchange: Exchange | None) -> None:
     """Make a ``GradScaler`` skip the same steps on all ranks. Pass ``None`` to undo."""
     if exchange is None:
-        restore(scaler, SCALER_UNSCALE_METHOD)
+        restore_method(scaler, SCALER_UNSCALE_METHOD)
     else:
-        # If PyTorch renamed the method, our override would silently never be called.
+        # If PyTorch renamed the method, our patch would silently never be called.
         require(torch.GradScaler, SCALER_UNSCALE_METHOD)
-        override(scaler, SCALER_UNSCALE_METHOD, partial(_unscale, exchange))
+        patch_method(scaler, SCALER_UNSCALE_METHOD, partial(_unscale, exchange))
 
 
 @pickled_function("unscale")

@@ -6,7 +6,8 @@
 ``compiler``         controls how ``torch.compile`` treats a function
 ``duck_typing``      recognizes objects without importing their classes
 ``memory``           inspects tensor memory and caches large CPU buffers
-``overrides``        replaces a method on a single object
+``overrides``        keeps a name that the first pickles refer to
+``patching``         replaces a method on a single object
 ``pickling``         gives private classes and functions permanent names in pickles
 ``precision``        accumulates fp16 and bf16 values in float32
 ``reporting``        formats error messages and tables
