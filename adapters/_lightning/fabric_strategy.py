@@ -16,10 +16,8 @@ from collectives._rank_local.save_load import (
     read_local_checkpoint,
     read_replicated_checkpoint,
     write_checkpoint,
-    write_replicated_checkpoint,
 )
 from collectives._rank_local.state import find_rank_local_state
-from collectives._training.coordination import world_exchange
 from collectives._training.ddp import needs_ddp, optimized_parameters
 from collectives._utils.patching import patch_method, restore_method
 from collectives._utils.reporting import RankAndSize
@@ -143,9 +141,7 @@ class RankLocalMixin(RankLocalMixinBase):
             return
         checkpoint = internals.convert_state(self, state, filter or {})
         if local_state is None:
-            world = world_exchange(self.root_device)
-            write = self._plugin_writer(storage_options)
-            write_replicated_checkpoint(world, path, checkpoint, _shared_keys(state), write)
+            self._save_replicated(path, checkpoint, _shared_keys(state), storage_options)
         else:
             write = self._find_writer(storage_options)
             write_checkpoint(local_state, path, checkpoint, state, write)

@@ -10,7 +10,9 @@ from torch import distributed as dist
 
 from collectives._rank_local.file_io import write_file
 from collectives._rank_local.gradients import share_overflows
+from collectives._rank_local.save_load import write_replicated_checkpoint
 from collectives._rank_local.state import find_rank_local_state
+from collectives._training.coordination import world_exchange
 from collectives._utils.reporting import see_docs
 from collectives._utils.torch_internals import state_dict_metadata, with_metadata
 from collectives.errors import ContextError
@@ -18,7 +20,7 @@ from collectives.errors import ContextError
 from .trainer_state import is_plain_ddp
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Collection
 
     from collectives import Exchange
     from collectives._rank_local.state import RankLocalState
@@ -34,6 +36,18 @@ class RankLocalMixinBase(_Strategy):  # type: ignore[misc]
     @property
     def _has_peers(self) -> bool:
         return dist.is_initialized() and self.world_size > 1
+
+    def _save_replicated(
+        self,
+        path: Any,
+        checkpoint: dict[str, Any],
+        shared: Collection[str],
+        storage_options: object,
+    ) -> None:
+        """Save a model that doesn't use ``rank_local``, along with every rank's other state."""
+        world = world_exchange(self.root_device)
+        write = self._plugin_writer(storage_options)
+        write_replicated_checkpoint(world, path, checkpoint, shared, write)
 
     def _find_writer(
         self, storage_options: object, *, follow_link: bool = True

@@ -83,24 +83,17 @@ def start_listening(
     names = interface_names()
 
     def listen(addresses: list[str]) -> list[Listener]:
-        listeners = []
-        for endpoint in nics.listen(addresses, sockets):
-            interface = names.get(endpoint.address, "")
-            listeners.append(Listener(endpoint, interface))
-        return listeners
+        endpoints = nics.listen(addresses, sockets)
+        return [Listener(endpoint, names.get(endpoint.address, "")) for endpoint in endpoints]
 
-    used = None
-    if address:
-        listeners = listen([address])
-        if listeners:
-            used = listeners[0]
+    on_address = listen([address]) if address else []
     others = []
     if not is_single_node:
         selectable = _first_addresses(names) - {address}
         others = [x.address for x in external_addresses(store) if x.address in selectable]
     return Network(
         node=nics.network_identity(),
-        used=used,
+        used=on_address[0] if on_address else None,
         origin=origin,
         alternatives=listen(others[:_MAX_ALTERNATIVES]),
         ports=_ephemeral_ports(),
@@ -187,8 +180,7 @@ def explain(network: Network, attempts: list[ConnectionAttempt]) -> Iterator[Fin
     The messages omit the rank's own address, so that ranks with the same problem are grouped under
     a single finding.
     """
-    failures = {attempt.failure for attempt in attempts}
-    failures.discard("")  # An empty string means success.
+    failures = {attempt.failure for attempt in attempts if attempt.failure}
     if network.used is None or not failures:
         return
     address = network.used.endpoint.address

@@ -119,7 +119,7 @@ class Epoch:
         bounds = self._bounds if self._batch_size is None else self._bounds[-3:]
         return np.diff(np.minimum(bounds, self._length))
 
-    def batches(self, replicas: Group, first_step: int = 0) -> Iterator[Batch[int]]:
+    def batches(self, replicas: Group, first_step: int) -> Iterator[Batch[int]]:
         """Yield this rank's slice of each global batch, starting at ``first_step``."""
         key = f"{self._order.seed} {self.number}"
         lookup = self._lookup()

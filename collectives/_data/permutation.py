@@ -38,13 +38,13 @@ class Permutation:
         self._high_tables = tables[1::2] % 2**high_bits
 
     def __getitem__(self, positions: Indices) -> Indices:
-        indices = self._scramble(positions.ravel())
+        indices = self._scramble(positions)
         # We permute up to the next power of two, so repeat until every index is within the dataset.
         outside = np.flatnonzero(indices >= self._length)
         while len(outside) > 0:
             indices[outside] = self._scramble(indices[outside])
             outside = outside[indices[outside] >= self._length]
-        return indices.reshape(positions.shape)
+        return indices
 
     def _scramble(self, numbers: Indices) -> Indices:
         high = numbers >> self._low_bits

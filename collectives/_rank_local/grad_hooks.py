@@ -127,7 +127,7 @@ class GradHooks:
         # Checks that have already run.
         self._checked_parameters: list[int] | None = None
         self._has_checked_samples = False
-        self._checked_ddp: weakref.ref[DistributedDataParallel] | None = None
+        self._checked_ddp: Callable[[], DistributedDataParallel | None] = lambda: None
 
         # Training progress.
         self._step = _OptimizerStep()
@@ -209,7 +209,7 @@ class GradHooks:
 
     def watch_ddp(self, ddp: DistributedDataParallel, hook: Callable[..., None]) -> None:
         """Validate a DDP wrapper, and add a forward pre-hook to it if it wraps our model."""
-        if self._checked_ddp is not None and self._checked_ddp() is ddp:
+        if self._checked_ddp() is ddp:
             return
         self._selection.check_ddp(ddp, self._exchange)
         self._checked_ddp = weakref.ref(ddp)
@@ -245,7 +245,7 @@ class GradHooks:
             self._step_count += 1
             count = self._step_count
             is_due = count <= _DRIFT_CHECK_STEPS or count % _DRIFT_CHECK_INTERVAL == 0
-            ddp = self._checked_ddp and self._checked_ddp()
+            ddp = self._checked_ddp()
             if is_due and not (ddp and allows_uneven_inputs(ddp)):
                 check_drift(self._selection, self._control_exchange)
 

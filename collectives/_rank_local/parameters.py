@@ -327,9 +327,10 @@ class RankLocalParameters:
             ExchangeMismatch: If the shared parameters differ across ranks. The file is still
                 written, with rank 0's values.
         """
-        checkpoint = {}
-        for key, value in state.items():
-            checkpoint[key] = value.state_dict() if hasattr(value, "state_dict") else value
+        checkpoint = {
+            key: value.state_dict() if hasattr(value, "state_dict") else value
+            for key, value in state.items()
+        }
         write_checkpoint(self._local_state, path, checkpoint, state, write_file)
 
     def load(

@@ -96,10 +96,8 @@ class Selection:
 
     def tensors(self) -> dict[str, Tensor]:
         """Return the rank-local parameters and buffers. Tied ones appear under every name."""
-        module = self.module
-        tensors: dict[str, Tensor] = {}
-        tensors.update(module.named_parameters(remove_duplicate=False))
-        tensors.update(module.named_buffers(remove_duplicate=False))
+        tensors: dict[str, Tensor] = dict(self.module.named_parameters(remove_duplicate=False))
+        tensors.update(self.module.named_buffers(remove_duplicate=False))
         chosen = {id(x) for key, x in tensors.items() if self.includes(key)}
         return {key: x for key, x in tensors.items() if id(x) in chosen}
 
@@ -207,15 +205,15 @@ class Selection:
     def check_modules(self, exchange: Exchange) -> None:
         """Raise if a rank-local tensor has no data, or would be treated as replicated."""
         for key, x in self.tensors().items():
-            if nn.parameter.is_lazy(x) or x.is_meta:
+            if nn.parameter.is_lazy(x):
+                hint = "Run a forward pass to materialize it first."
+                raise rank_error(exchange, self.operation, f"{key} is lazy", hint)
+            if x.is_meta:
                 problem = f"{key} is on the meta device"
                 hint = (
                     "Call to_empty() on that module only, then initialize or load its weights and"
                     " all of its buffers. Non-persistent buffers aren't in a state_dict."
                 )
-                if nn.parameter.is_lazy(x):
-                    problem = f"{key} is lazy"
-                    hint = "Run a forward pass to materialize it first."
                 raise rank_error(exchange, self.operation, problem, hint)
         for key, inner in self.module.named_modules():
             syncs_all_ranks = isinstance(inner, nn.SyncBatchNorm) and inner.process_group is None
@@ -243,11 +241,8 @@ class Selection:
     def check_ddp(self, ddp: DistributedDataParallel, exchange: Exchange) -> None:
         """Raise an error if a DDP wrapper treats the rank-local tensors as replicated."""
         local = {id(x) for x in self.tensors().values()}
-        copied = []
-        for key, x in named_tensors(ddp.module):
-            is_local = id(x) in local
-            if is_local and key not in ddp.parameters_to_ignore:
-                copied.append(key)
+        keys = [key for key, x in named_tensors(ddp.module) if id(x) in local]
+        copied = [key for key in keys if key not in ddp.parameters_to_ignore]
         if copied:
             raise rank_error(
                 exchange,

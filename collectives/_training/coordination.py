@@ -64,7 +64,7 @@ def is_equal_across_ranks(exchange: Exchange, operation: str, value: object) -> 
     """Return whether all ranks passed the same JSON value. Only a checksum is sent."""
     checksum = zlib.crc32(json.dumps(value).encode())
     (checksums,) = gather_integers(exchange, CallKey(operation), [checksum])
-    return all(other == checksum for other in checksums)
+    return set(checksums) == {checksum}
 
 
 def find_mismatched_items(

@@ -55,9 +55,10 @@ def check_same_tensors(tensors: Mapping[str, Tensor], exchange: Exchange) -> Non
     DDP only compares shapes, so it could mistake one rank's pipeline stage for a replica of
     another's.
     """
-    shapes = {}
-    for name, x in tensors.items():
-        shapes[name] = "" if nn.parameter.is_lazy(x) else f" of shape {tuple(x.shape)}"
+    shapes = {
+        name: "" if nn.parameter.is_lazy(x) else f" of shape {tuple(x.shape)}"
+        for name, x in tensors.items()
+    }
     missing = find_mismatched_items(exchange, "compare_models", shapes)
     if missing:
         differing = [name + shape for name, shape in missing]

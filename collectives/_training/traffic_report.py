@@ -117,11 +117,11 @@ class Meter:
     def usage(self) -> dict[str, Usage]:
         """Return the usage for each operation that was called while the meter was running."""
         seconds = self.seconds()
-        usages = {}
-        for operation, statistics in self._read_totals().items():
-            if statistics.exchanges > 0:
-                usages[operation] = _summarize(statistics, seconds)
-        return usages
+        return {
+            operation: _summarize(statistics, seconds)
+            for operation, statistics in self._read_totals().items()
+            if statistics.exchanges > 0
+        }
 
     def _read_totals(self) -> defaultdict[str, Statistics]:
         totals: defaultdict[str, Statistics] = defaultdict(Statistics)
@@ -230,9 +230,7 @@ def _find_delay(ranks: UsageByRank, rank: int, peer: int, operation: str) -> str
         elif usage.peer != rank:
             # If both ranks waited in this other operation, only the peer's extra wait time could
             # have made it late.
-            rank_idle = 0.0
-            if name in rank_usages:
-                rank_idle = rank_usages[name].idle
+            rank_idle = rank_usages[name].idle if name in rank_usages else 0.0
             delays[name] = max(usage.idle - rank_idle, 0.0)
     total_delay = sum(delays.values())
     waited_for_peer = rank_usages[operation].idle
@@ -258,9 +256,7 @@ def report(meter: Meter, world: Exchange | None) -> str:
     for rank, rows_of_rank in zip(
         world._endpoint.communicator.connection.global_ranks, gathered, strict=True
     ):
-        ranks[rank] = {}
-        for operation, row in rows_of_rank.items():
-            ranks[rank][operation] = Usage._make(row)
+        ranks[rank] = {operation: Usage._make(row) for operation, row in rows_of_rank.items()}
     return format_table(ranks, title="Exchanges, averaged over the ranks that call each operation")
 
 
@@ -272,9 +268,10 @@ def format_table(ranks: UsageByRank, *, title: str) -> str:
             by_operation[operation].append(usage)
     if not by_operation:
         return ""
-    shares = {}
-    for operation, callers in by_operation.items():
-        shares[operation] = fmean(usage.wait_share for usage in callers)
+    shares = {
+        operation: fmean(usage.wait_share for usage in callers)
+        for operation, callers in by_operation.items()
+    }
 
     rows = [_COLUMNS]
     longest_first = sorted(shares, key=shares.__getitem__, reverse=True)

@@ -254,8 +254,7 @@ class World:
 
     def _explain_deadlock(self) -> str:
         # The ranks with the least progress are closest to the root cause, so they come first.
-        ranks = sorted(self._waiting)
-        ranks.sort(key=lambda rank: self._progress[rank].count)
+        ranks = sorted(self._waiting, key=lambda rank: (self._progress[rank].count, rank))
         awaited = [_first_pending(self._waiting[rank]) for rank in ranks]
 
         diagnoses = _diagnose_waits(awaited)
