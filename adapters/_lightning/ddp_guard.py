@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import secrets
+from collections.abc import Container, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import Tensor
 from torch.autograd.graph import get_gradient_edge
+from torch.nn.parallel import DistributedDataParallel
 
+from collectives import Exchange
 from collectives._engine.guards.constant_loss import is_constant
 from collectives._network.checked_store import run_store
 from collectives._operations.host_values import CallKey, gather_json
@@ -17,13 +20,6 @@ from collectives._training.ddp import check_same_tensors, shared_parameters
 from collectives._utils.reporting import RankAndSize, abbreviate, rank_error
 from collectives._utils.torch_internals import rebuild_ddp_buckets, uses_ddp_reducer
 from collectives.errors import ContextError
-
-if TYPE_CHECKING:
-    from collections.abc import Container, Sequence
-
-    from torch.nn.parallel import DistributedDataParallel
-
-    from collectives import Exchange
 
 # We pack two counts into one store counter. For example, if 3 ranks are idle and 1 of them has
 # accumulated gradients from an earlier backward pass, the counter is 3 + 1 * _ACCUMULATED.

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections import OrderedDict
+from collections.abc import Callable
 from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any
 
-from torch import is_tensor
+from torch import is_tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
@@ -17,7 +18,7 @@ from collectives._rank_local.save_load import (
     read_replicated_checkpoint,
     write_checkpoint,
 )
-from collectives._rank_local.state import find_rank_local_state
+from collectives._rank_local.state import RankLocalState, find_rank_local_state
 from collectives._training.ddp import needs_ddp, optimized_parameters
 from collectives._utils.patching import patch_method, restore_method
 from collectives._utils.reporting import RankAndSize
@@ -27,14 +28,7 @@ from . import internals
 from .packages import EitherPackage, import_packages
 from .rank_local import RankLocalMixinBase, sync_scaler
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from torch import nn
-
-    from collectives._rank_local.state import RankLocalState
-
-    Method = Callable[..., Any]
+type Method = Callable[..., Any]
 
 
 class RankLocalMixin(RankLocalMixinBase):

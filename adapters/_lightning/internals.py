@@ -6,12 +6,11 @@ that doesn't have it.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from collectives._utils.duck_typing import is_instance
 
-if TYPE_CHECKING:
-    from .type_hints import EpochLoop, EvaluationLoop, Strategy, Trainer
+from .type_hints import EpochLoop, EvaluationLoop, Strategy, Trainer
 
 BROADCAST_SIGTERM = "_broadcast_sigterm_tensor"
 

@@ -9,14 +9,12 @@ from __future__ import annotations
 import logging
 from functools import partial
 from subprocess import Popen
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from torch import distributed as dist
 
 from collectives._engine.registry import registry
-
-if TYPE_CHECKING:
-    from collectives._network.failed_exit import FailedExit
+from collectives._network.failed_exit import FailedExit
 
 _log = logging.getLogger("collectives")
 

@@ -6,12 +6,14 @@ both the fit loop and the epoch loop. The wrappers look up the callback on every
 Tuner temporarily removes all callbacks.
 """
 
-from __future__ import annotations
+# Don't postpone annotations here. As strings, those in the class body would be looked up in
+# adapters.lightning, which becomes the class's __module__.
 
 import signal
 import weakref
+from collections.abc import Callable, Collection
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from torch import distributed as dist
 
@@ -23,11 +25,7 @@ from .bases import Callback
 from .callback import install_callback
 from .signals import DeferredSignals, block_requeue_signal
 from .trainer_state import is_plain_ddp, make_world
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
-
-    from .type_hints import EpochLoop, FitLoop, Strategy, Trainer
+from .type_hints import EpochLoop, FitLoop, Strategy, Trainer
 
 
 class Preemption(Callback):

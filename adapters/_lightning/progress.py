@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from typing import Any
 
-State = dict[str, Any]
+type State = dict[str, Any]
 
 _STAGES = ("ready", "started", "processed", "completed")
 

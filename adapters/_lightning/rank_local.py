@@ -3,29 +3,24 @@
 from __future__ import annotations
 
 from collections import OrderedDict
+from collections.abc import Callable, Collection
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from torch import distributed as dist
 
+from collectives import Exchange
 from collectives._rank_local.file_io import write_file
 from collectives._rank_local.gradients import share_overflows
 from collectives._rank_local.save_load import write_replicated_checkpoint
-from collectives._rank_local.state import find_rank_local_state
+from collectives._rank_local.state import RankLocalState, find_rank_local_state
 from collectives._training.coordination import world_exchange
 from collectives._utils.reporting import see_docs
 from collectives._utils.torch_internals import state_dict_metadata, with_metadata
 from collectives.errors import ContextError
 
 from .trainer_state import is_plain_ddp
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
-
-    from collectives import Exchange
-    from collectives._rank_local.state import RankLocalState
-
-    from .type_hints import LightningModule, Trainer
+from .type_hints import LightningModule, Trainer
 
 _Strategy: Any = object  # A placeholder for the strategy class that the mixin is combined with.
 

@@ -7,9 +7,11 @@ checkpoints. We only correct the counters of a checkpoint that has one.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from collectives._data.batch_sampler import GlobalBatchSampler
 from collectives._data.even_steps import resumes_stream
 from collectives._data.order import STATE_KEY
 from collectives._utils.patching import patch_method, restore_method
@@ -22,14 +24,8 @@ from collectives.errors import CheckpointError, ContextError
 
 from . import internals
 from .progress import State, correct_progress
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from collectives._data.batch_sampler import GlobalBatchSampler
-
-    from .samplers import Samplers
-    from .type_hints import FitLoop, Trainer
+from .samplers import Samplers
+from .type_hints import FitLoop, Trainer
 
 
 class SamplerPosition:

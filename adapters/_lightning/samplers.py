@@ -6,7 +6,7 @@ only measures a loader once. It would cut a longer epoch short, and skip a short
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, TypeGuard
+from typing import Any, TypeGuard
 
 from collectives._data.batch_sampler import GlobalBatchSampler
 from collectives._operations.host_values import CallKey, min_and_max
@@ -14,11 +14,9 @@ from collectives.errors import ExchangeMismatch
 
 from . import internals
 from .trainer_state import flatten_loaders, index_sampler, is_plain_loader, running_loaders
+from .type_hints import Trainer
 
-if TYPE_CHECKING:
-    from .type_hints import Trainer
-
-Lengths = dict[GlobalBatchSampler, int]
+type Lengths = dict[GlobalBatchSampler, int]
 
 
 class Samplers:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from itertools import chain
-from typing import TYPE_CHECKING, Any, TypeGuard
+from typing import Any, TypeGuard
 
 from torch import distributed as dist
 from torch.torch_version import TorchVersion
@@ -30,9 +30,7 @@ from collectives._utils.torch_internals import pytree
 from collectives.errors import ContextError
 
 from .launcher import watch_launched_ranks
-
-if TYPE_CHECKING:
-    from .type_hints import Fabric, Strategy, Trainer
+from .type_hints import Fabric, Strategy, Trainer
 
 _LIGHTNING_PACKAGES = ("lightning", "lightning_fabric", "pytorch_lightning")
 # The modules where Lightning defines its default hooks.

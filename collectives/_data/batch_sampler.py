@@ -9,23 +9,21 @@ from __future__ import annotations
 import operator
 from collections.abc import Callable, Iterable, Iterator, Sequence, Sized
 from numbers import Integral
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 from torch.utils.data import DataLoader, Dataset, DistributedSampler, IterableDataset
 
 from .._engine.guards.early_reads import record_read
+from .._protocol.plan import Axis
 from .._utils.call_site import find_direct_caller, is_called_by
 from .._utils.pickling import pickled_function
 from .._utils.torch_internals import read_loader_state
 from ..errors import ArgumentError, CheckpointError
 from ..exchange import Exchange
+from ..topology._group import Group
 from .epoch import Epoch
 from .order import NAME, STATE_KEY, Order
 from .sampler import check_whole_job, find_replicas, is_sampler, register_sampler
-
-if TYPE_CHECKING:
-    from .._protocol.plan import Axis
-    from ..topology._group import Group
 
 
 def global_batch_sampler(

@@ -14,7 +14,7 @@ import itertools
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -36,10 +36,8 @@ from .._utils.duck_typing import is_instance
 from .._utils.precision import cat
 from .._utils.reporting import see_docs
 from .._utils.values import to_builtin
+from ..exchange import Exchange
 from .packing import record_layout
-
-if TYPE_CHECKING:
-    from ..exchange import Exchange
 
 NAME = "gather_samples"
 _SAME_SPEC_HINT = (
@@ -55,7 +53,7 @@ _SAMPLES_OR_FIELDS_HINT = (
 # varies.
 _STRING_DTYPES = {"U": "str", "O": "object"}
 
-Column = Tensor | list[Any]
+type Column = Tensor | list[Any]
 
 
 class SampleError(Exception):

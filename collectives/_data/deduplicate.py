@@ -24,7 +24,7 @@ ID_PER_ROW_HINT = (
     " ids=[x['id'] for x in outputs]."
 )
 
-Vector = NDArray[Any]
+type Vector = NDArray[Any]
 
 
 class RowSelection(NamedTuple):

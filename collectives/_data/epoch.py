@@ -4,20 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from itertools import pairwise
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 
 from .._operations.algorithms import chunk_lengths
 from .._utils.reporting import see_docs
 from ..errors import CheckpointError
+from ..topology._group import Group
 from .order import STATE_KEY, Order
-from .permutation import Permutation
+from .permutation import Indices, Permutation
 from .seeding import Batch
-
-if TYPE_CHECKING:
-    from ..topology._group import Group
-    from .permutation import Indices
 
 _INDICES_PER_CHUNK = 2**14  # Enough to amortize NumPy's overhead, and few enough to stay in cache.
 

@@ -21,7 +21,8 @@ from __future__ import annotations
 import math
 import warnings
 from collections import defaultdict
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple, SupportsIndex, cast, overload
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any, Literal, NamedTuple, SupportsIndex, cast, overload
 
 import numpy as np
 import torch
@@ -29,7 +30,13 @@ from torch import Tensor
 
 from .._operations.collective_call import CollectiveCall
 from .._operations.host_values import CallKey, gather_bytes
-from .._operations.pytrees.discovery import decode_tree, decode_values, encode_tree, encode_values
+from .._operations.pytrees.discovery import (
+    IncomingTree,
+    decode_tree,
+    decode_values,
+    encode_tree,
+    encode_values,
+)
 from .._operations.pytrees.encoding import find_end
 from .._operations.pytrees.flatten import too_deep, unflatten
 from .._operations.pytrees.send import flatten_checked
@@ -38,18 +45,13 @@ from .._utils.compiler import disable_compile
 from .._utils.precision import cat
 from .._utils.reporting import rank_error
 from .._utils.values import format_arguments
+from ..exchange import Exchange
 from .columns import NAME, Column, Columns, FieldSpec, SampleError, merge_specs, rebuild
 from .deduplicate import ID_PER_ROW_HINT, RowSelection, Vector, find_padding, read_ids, select_rows
 from .loader_indices import PASS_IDS_HINT, SEE_IDS, describe_dataset, find_indices
 from .packing import pack, unpack
 from .row_equality import match_rows
 from .sampler import ReplicatedSampler
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping, Sequence
-
-    from .._operations.pytrees.discovery import IncomingTree
-    from ..exchange import Exchange
 
 
 class _SampleManifest(NamedTuple):

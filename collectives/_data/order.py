@@ -6,17 +6,15 @@ import zlib
 from array import array
 from collections.abc import Iterable, Sequence, Sized
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from .._engine.guards.samples import find_sampler
+from .._protocol.plan import Axis
 from .._utils.pickling import pickled_class
 from .._utils.reporting import rank_error, see_docs
+from ..errors import CollectivesError
+from ..exchange import Exchange
 from .seeding import keep_generators, seed_generators
-
-if TYPE_CHECKING:
-    from .._protocol.plan import Axis
-    from ..errors import CollectivesError
-    from ..exchange import Exchange
 
 NAME = "global_batch_sampler"
 STATE_KEY = "global_batch_sampler"  # Identifies our part of a checkpoint.

@@ -11,14 +11,10 @@ PCG64's raw output, which NumPy promises to keep the same in every version.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import numpy as np
+from numpy.typing import NDArray
 
-if TYPE_CHECKING:
-    from numpy.typing import NDArray
-
-    Indices = NDArray[np.int64]
+type Indices = NDArray[np.int64]
 
 _ROUNDS = 12  # With fewer, some orders of a tiny dataset are noticeably more likely than others.
 

@@ -3,22 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING
 
 import torch.distributed as dist
 from torch.utils.data import Dataset, DistributedSampler, Sampler
 
 from .._engine.guards.early_reads import record_read
-from .._protocol.plan import find_axis
+from .._protocol.plan import Axis, find_axis
 from .._utils.call_site import find_call_site
 from .._utils.reporting import rank_error
-from ..topology._group import group_along
+from ..exchange import Exchange
+from ..topology._group import Group, group_along
 from ..topology.mesh import index_of_axis
-
-if TYPE_CHECKING:
-    from .._protocol.plan import Axis
-    from ..exchange import Exchange
-    from ..topology._group import Group
 
 
 class ReplicatedSampler[T](DistributedSampler[T]):

@@ -5,7 +5,6 @@ from __future__ import annotations
 import numbers
 import zlib
 from collections import defaultdict
-from typing import TYPE_CHECKING
 
 import numpy as np
 from torch import Tensor
@@ -13,16 +12,12 @@ from torch import Tensor
 from .._operations.host_values import CallKey, gather_integers
 from .._protocol.plan import find_group
 from .._training.initial_values import has_dense_values
-from .._utils.reporting import rank_error, see_docs
+from .._utils.reporting import Ranked, rank_error, see_docs
 from .._utils.values import checksum, leaves
-from ..errors import ExchangeMismatch
+from ..errors import CollectivesError, ExchangeMismatch
+from ..exchange import Exchange
 from ..topology._group import full_group
-
-if TYPE_CHECKING:
-    from .._utils.reporting import Ranked
-    from ..errors import CollectivesError
-    from ..exchange import Exchange
-    from .selection import Selection, ShardPlacement
+from .selection import Selection, ShardPlacement
 
 
 def compare_batches(

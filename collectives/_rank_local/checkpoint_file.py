@@ -9,10 +9,11 @@ from __future__ import annotations
 
 import hashlib
 import warnings
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial, reduce
 from operator import getitem
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -22,9 +23,11 @@ from .._operations.host_values import CallKey, gather_json
 from .._operations.pytrees.flatten import is_shard_key
 from .._protocol.plan import Plan, Transfer, spec_of
 from .._training.coordination import run_on_all_ranks
+from .._utils.reporting import Ranked
 from .._utils.torch_internals import pytree, state_dict_metadata, with_metadata
 from ..errors import CheckpointError
-from .file_io import read_file
+from ..exchange import Exchange
+from .file_io import Checkpoint, Path, read_file
 from .provenance import (
     FORMAT_VERSION,
     SLICE_SIZES_KEY,
@@ -34,21 +37,13 @@ from .provenance import (
     shard_key,
     without_provenance,
 )
-from .resharding import FULL_MODEL, MISSING, PARAMS, is_by_shard
+from .resharding import FULL_MODEL, MISSING, PARAMS, Location, Resharder, Scope, is_by_shard
 from .serialization import Sealed, deserialize, needs_trust, serialize
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
-
-    from .._utils.reporting import Ranked
-    from ..exchange import Exchange
-    from .file_io import Checkpoint, Path
-    from .resharding import Location, Resharder, Scope
-
-    # Maps the checkpoint keys that are known to contain model weights or optimizer state to their
-    # scopes. An empty scope means the key is known to contain neither. Under any other key, we
-    # search for the model's tensor names.
-    Scopes = Mapping[str, Scope]
+# Maps the checkpoint keys that are known to contain model weights or optimizer state to their
+# scopes. An empty scope means the key is known to contain neither. Under any other key, we
+# search for the model's tensor names.
+type Scopes = Mapping[str, Scope]
 
 _SAVE = "save_checkpoint"
 _BY_RANK = "by_rank"

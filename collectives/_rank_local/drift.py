@@ -6,8 +6,8 @@ must call these functions together.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor
@@ -16,13 +16,9 @@ from .._training.ddp import shared_parameters
 from .._training.initial_values import buffer_checksums, find_differing, tensor_checksums
 from .._utils.reporting import abbreviate, rank_error, see_docs
 from ..errors import ExchangeMismatch
+from ..exchange import Exchange
 from .patterns import paths_to
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from ..exchange import Exchange
-    from .selection import Selection
+from .selection import Selection
 
 # A relative tolerance, since different kinds of devices may round an optimizer step differently.
 _TOLERANCE = 1e-5

@@ -9,8 +9,9 @@ import shutil
 import uuid
 import zipfile
 import zlib
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from typing import IO, TYPE_CHECKING, Any
+from typing import IO, Any
 
 import torch
 from fsspec.core import url_to_fs
@@ -18,14 +19,10 @@ from fsspec.implementations.local import LocalFileSystem
 
 from .._utils.reporting import rank_error
 from ..errors import CheckpointError
+from ..exchange import Exchange
 
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from ..exchange import Exchange
-
-    Checkpoint = dict[str, Any]
-    Path = str | os.PathLike[str]
+type Checkpoint = dict[str, Any]
+type Path = str | os.PathLike[str]
 
 # Mounted buckets and bind-mounted files can't be renamed. fsspec's errors have no errno, or ENOENT
 # if it mistakes a path with brackets for a pattern.

@@ -5,20 +5,24 @@ from __future__ import annotations
 import warnings
 import weakref
 from collections import defaultdict
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import torch
 from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.utils.hooks import RemovableHandle
 from torch.utils.weak import WeakIdKeyDictionary
 
+from .._engine.communicator import Communicator
 from .._operations.host_values import CallKey, gather_integers
 from .._training.coordination import is_equal_across_ranks
 from .._training.ddp import needs_ddp, shared_parameters, shared_tensors
 from .._training.initial_values import tensor_checksums
 from .._utils.autograd_graph import protect
-from .._utils.reporting import RankAndSize, at_rank, rank_error, see_docs
+from .._utils.reporting import RankAndSize, Ranked, at_rank, rank_error, see_docs
 from .._utils.torch_internals import (
     after_backward,
     allows_uneven_inputs,
@@ -26,20 +30,11 @@ from .._utils.torch_internals import (
     running_node,
 )
 from ..errors import ContextError
+from ..exchange import Exchange
 from . import gradients
 from .batch_checks import compare_batches
 from .drift import check_drift
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from torch.nn.parallel import DistributedDataParallel
-    from torch.utils.hooks import RemovableHandle
-
-    from .._engine.communicator import Communicator
-    from .._utils.reporting import Ranked
-    from ..exchange import Exchange
-    from .selection import Selection, ShardPlacement
+from .selection import Selection, ShardPlacement
 
 # Checking the shared parameters for drift synchronizes the device, so after the first few steps, we
 # only do it occasionally and at each checkpoint.

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import weakref
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from enum import IntEnum
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.autograd.graph import get_gradient_edge
-from torch.utils.hooks import unserializable_hook
+from torch.utils.hooks import RemovableHandle, unserializable_hook
 
 from .._operations.host_values import CallKey, all_reduce_max
 from .._protocol.messages import differentiable
@@ -21,16 +22,10 @@ from .._utils.precision import widest_float
 from .._utils.torch_internals import SCALER_UNSCALE_METHOD, preserve_version_counter
 from .._utils.torch_version import require
 from .._utils.values import format_arguments
+from ..exchange import Exchange
+from ..topology._group import Group
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-
-    from torch.utils.hooks import RemovableHandle
-
-    from ..exchange import Exchange
-    from ..topology._group import Group
-
-    AccumulationHook = Callable[[Tensor | None], Tensor | None]
+type AccumulationHook = Callable[[Tensor | None], Tensor | None]
 
 _BUCKET_BYTES = 25 << 20  # DDP's default bucket size.
 

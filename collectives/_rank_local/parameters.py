@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import operator
-from typing import TYPE_CHECKING, Any, Literal
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, Literal
 
 import torch
 from torch import Tensor, nn
@@ -13,16 +14,11 @@ from .._utils.pickling import pickled_class
 from .._utils.reporting import at_rank, see_docs
 from ..errors import ArgumentError, ContextError
 from ..exchange import Exchange
-from .file_io import read_file, write_file
+from .file_io import Checkpoint, Path, read_file, write_file
 from .gradients import share_overflows
 from .save_load import read_local_checkpoint, write_checkpoint
 from .selection import Selection
 from .state import RankLocalState
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
-
-    from .file_io import Checkpoint, Path
 
 
 def rank_local(

@@ -10,16 +10,13 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
+from collections.abc import Iterable
 from fnmatch import fnmatchcase
 from itertools import accumulate, combinations_with_replacement
-from typing import TYPE_CHECKING
 
 from .._utils.torch_internals import without_wrappers
 
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-Index = dict[str, list[str]]
+type Index = dict[str, list[str]]
 
 # A component with a wildcard, and the dots around it. A character class may itself contain dots.
 _WILDCARD = re.compile(r"\.?[^.\[]*(?:\[.*\]|[*?\[])(?:\[.*\]|[^.])*\.?")

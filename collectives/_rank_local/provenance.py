@@ -12,7 +12,8 @@ intends to load them there.
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING, Any, NoReturn
+from collections.abc import Mapping
+from typing import Any, NoReturn
 
 import torch
 from torch import Tensor
@@ -22,14 +23,11 @@ from .._utils.reporting import see_docs
 from .._utils.torch_internals import state_dict_metadata
 from ..errors import CheckpointError
 
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
 PROVENANCE_KEY = "rank_local"
 SLICE_SIZES_KEY = "slices"  # A full model's state dict records the slice sizes instead.
 VERSION_KEY = "rank_local_format"
 FORMAT_VERSION = 1  # Raise this if an older release would misread the files that we write.
-ShardId = tuple[int, int]  # For example, (1, 4) means the second of four experts.
+type ShardId = tuple[int, int]  # For example, (1, 4) means the second of four experts.
 
 
 class ShardEntry(Tensor):

@@ -26,33 +26,28 @@ import copy
 import itertools
 import re
 import warnings
-from typing import TYPE_CHECKING, Any, TypeGuard
+from collections.abc import Callable, Mapping
+from typing import Any, TypeGuard
 
 import torch
 from torch import Tensor
+from torch.optim import Optimizer
 
 from .._operations.host_values import CallKey, gather_json
 from .._operations.pytrees.flatten import is_shard_key, without_shard_entries
 from .._training.ddp import optimized_parameters
 from .._utils.reporting import rank_error, see_docs
 from .._utils.torch_internals import state_dict_metadata, with_metadata
-from ..errors import CheckpointError
+from ..errors import CheckpointError, CollectivesError
+from ..exchange import Exchange
 from .patterns import paths_to
 from .provenance import without_provenance
+from .selection import Selection, ShardPlacement
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
-    from torch.optim import Optimizer
-
-    from ..errors import CollectivesError
-    from ..exchange import Exchange
-    from .selection import Selection, ShardPlacement
-
-Location = tuple[Any, ...]  # The sequence of keys that leads to a value in a checkpoint.
+type Location = tuple[Any, ...]  # The sequence of keys that leads to a value in a checkpoint.
 # Maps checkpoint key prefixes to the model's name prefixes, e.g. {"": "head."} for a submodule or
 # {"ema.": ""} for a wrapper.
-Scope = dict[str, str]
+type Scope = dict[str, str]
 FULL_MODEL = {"": ""}
 MISSING: Any = object()
 PARAMS = ""  # The placeholder name for the entry that lists an optimizer group's parameters.

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import sys
 import warnings
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from torch import nn
 from torch.optim import Optimizer
@@ -18,31 +19,23 @@ from .._operations.host_values import CallKey, gather_integers, gather_json
 from .._protocol.records import PathText
 from .._training.coordination import run_on_all_ranks, sync_despite_failure
 from .._training.ddp import optimized_parameters
-from .._utils.reporting import rank_error
+from .._utils.reporting import Ranked, rank_error
 from .._utils.torch_internals import pytree, state_dict_metadata, with_metadata
 from ..errors import CheckpointError, ExchangeMismatch
+from ..exchange import Exchange
 from .checkpoint_file import (
+    Scopes,
     check_keys,
     gather_full_checkpoint,
     pop_rank_state,
     select_local_checkpoint,
 )
-from .file_io import choose_path
+from .file_io import Checkpoint, Path, choose_path
 from .provenance import check_file_version
-from .resharding import FULL_MODEL, Resharder, is_by_shard
+from .resharding import FULL_MODEL, Resharder, Scope, is_by_shard
 from .selection import Selection
 from .serialization import deserialize_like_file
-from .state import find_rank_local_state
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Mapping, Sequence
-
-    from .._utils.reporting import Ranked
-    from ..exchange import Exchange
-    from .checkpoint_file import Scopes
-    from .file_io import Checkpoint, Path
-    from .resharding import Scope
-    from .state import RankLocalState
+from .state import RankLocalState, find_rank_local_state
 
 _MIXED_STEPS = "mixed_steps"  # A key in the file's metadata.
 

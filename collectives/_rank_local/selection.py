@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from torch import Tensor, nn
 from torch import distributed as dist
+from torch.nn.parallel import DistributedDataParallel
 
 from .._operations.host_values import CallKey, gather_json
 from .._training.ddp import named_tensors
@@ -16,18 +18,11 @@ from .._utils.pickling import pickled_class
 from .._utils.reporting import abbreviate, rank_error, see_docs
 from .._utils.torch_internals import ignored_by_ddp, is_fsdp_or_zero_module, set_ignored_by_ddp
 from ..errors import ContextError
-from ..topology._group import group_along
+from ..exchange import Exchange
+from ..topology._group import Group, group_along
 from ..topology.mesh import index_of_axis
 from .patterns import Index, find_matches, index_patterns
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-
-    from torch.nn.parallel import DistributedDataParallel
-
-    from ..exchange import Exchange
-    from ..topology._group import Group
-    from .provenance import ShardId
+from .provenance import ShardId
 
 
 class ShardPlacement(NamedTuple):

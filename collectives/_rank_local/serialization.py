@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import io
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
 from pickle import UnpicklingError
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 import torch
@@ -14,9 +15,6 @@ from torch import Tensor
 
 from .._utils.torch_internals import pytree
 from .file_io import temporary_sibling
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
 
 
 def serialize(value: object) -> Tensor:

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import weakref
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
+from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from .._engine.guards.partial_model import single_rank_hooks
@@ -19,19 +21,13 @@ from .._utils.reporting import RankAndSize, rank_error
 from .._utils.torch_internals import active_ddp, assume_constant_result
 from .._utils.torch_internals.frames import find_running_modules
 from ..errors import ArgumentError, CheckpointError, CollectivesError, ContextError
+from ..exchange import Exchange
 from . import gradients
 from .drift import check_drift, check_new_model
 from .grad_hooks import GradHooks, init_independent_replicas
 from .resharding import Resharder
+from .selection import Selection
 from .state_dict_hooks import WeightsState, is_single_process
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-
-    from torch import nn
-
-    from ..exchange import Exchange
-    from .selection import Selection
 
 _ATTRIBUTE = "_rank_local_state"
 _HISTORY = "_rank_local_history"  # The attribute that stores an Exchange's _ExchangeHistory.

@@ -14,8 +14,9 @@ The main process's module keeps all the shards until it's saved or sent to a new
 from __future__ import annotations
 
 import uuid
+from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from torch import Size, Tensor
 from torch import distributed as dist
@@ -25,7 +26,9 @@ from .._operations.pytrees.flatten import SHARD_KEY_PREFIX, is_shard_key
 from .._utils.pickling import pickled_class
 from .._utils.reporting import rank_error
 from ..errors import CheckpointError
+from ..exchange import Exchange
 from .checkpoint_file import gather_full_checkpoint, select_local_checkpoint
+from .grad_hooks import GradHooks
 from .provenance import (
     FORMAT_VERSION,
     PROVENANCE_KEY,
@@ -45,15 +48,9 @@ from .resharding import (
     first_replica,
     is_by_shard,
 )
+from .selection import Selection, ShardPlacement
 
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from ..exchange import Exchange
-    from .grad_hooks import GradHooks
-    from .selection import Selection, ShardPlacement
-
-    StateDict = dict[str, Any]
+type StateDict = dict[str, Any]
 
 
 @pickled_class("weights_state")

@@ -9,23 +9,18 @@ from __future__ import annotations
 
 import json
 import zlib
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Mapping
+
+import torch
 
 from .._operations.host_values import CallKey, gather_integers, gather_json
+from .._runtime.context import Context
 from .._runtime.process_group import default_group
 from .._utils.pickling import pickled_class
 from .._utils.reporting import at_rank
-from ..errors import ExchangeError, ExchangeTimeout
+from ..errors import CollectivesError, ExchangeError, ExchangeTimeout
 from ..exchange import Adapter, Exchange, GroupAdapter
 from ..topology import Ring
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
-    import torch
-
-    from .._runtime.context import Context
-    from ..errors import CollectivesError
 
 
 @pickled_class("context_only_adapter")

@@ -2,21 +2,16 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Mapping
 
 from torch import Tensor, nn
+from torch.optim import Optimizer
 
 from .._utils.reporting import abbreviate, rank_error, see_docs
 from .._utils.torch_internals import ignored_by_ddp
 from ..errors import ExchangeMismatch
+from ..exchange import Exchange
 from .coordination import find_mismatched_items
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from torch.optim import Optimizer
-
-    from ..exchange import Exchange
 
 
 def named_tensors(module: nn.Module) -> list[tuple[str, Tensor]]:

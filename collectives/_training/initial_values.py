@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import warnings
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Mapping
+from typing import NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -11,13 +12,9 @@ from torch import Tensor, nn
 from .._utils.pickling import pickled_class
 from .._utils.reporting import abbreviate, see_docs
 from .._utils.values import checksum
+from ..exchange import Exchange
 from .coordination import find_mismatched_items, is_equal_across_ranks
 from .ddp import shared_parameters, shared_tensors
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from ..exchange import Exchange
 
 _MAX_HASHED_BYTES = 2**28  # We only sum larger buffers, since hashing requires a CPU copy.
 

@@ -7,13 +7,11 @@ import weakref
 from collections import defaultdict
 from collections.abc import Mapping
 from statistics import fmean
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from .._engine.statistics import Statistics
 from .._utils.reporting import align
-
-if TYPE_CHECKING:
-    from ..exchange import Exchange
+from ..exchange import Exchange
 
 # A rank only counts as delayed if it's idle for more than this fraction of the time.
 _MIN_IDLE_SHARE = 0.02
@@ -56,9 +54,9 @@ class Usage(NamedTuple):
 
 
 # Global rank -> operation -> usage.
-UsageByRank = Mapping[int, Mapping[str, Usage]]
+type UsageByRank = Mapping[int, Mapping[str, Usage]]
 # Maps (rank, operation) to the rank that ultimately caused that wait.
-_ChainEnds = dict[tuple[int, str], int | None]
+type _ChainEnds = dict[tuple[int, str], int | None]
 
 
 class Meter:

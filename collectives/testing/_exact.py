@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import gc
 import re
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -14,9 +15,6 @@ from torch import distributed as dist
 
 from .._training.ddp import named_tensors
 from .._utils.torch_internals import TorchDispatchMode, pytree
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping, Sequence
 
 _UPCAST_DTYPES = {
     torch.float16: torch.float64,

@@ -22,9 +22,10 @@ with autograd, we bisect to find some of the parameters responsible.
 from __future__ import annotations
 
 import re
+from collections.abc import Callable, Iterator
 from contextlib import nullcontext
 from itertools import count, islice
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from unittest.mock import patch
 
 import torch
@@ -34,9 +35,6 @@ from torch import distributed as dist
 from .._engine.request import Request
 from .._utils.torch_internals import TorchDispatchMode, pytree
 from ._exact import InconclusiveError, is_in_place
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
 
 _STEP = 1e-10  # Small enough to avoid crossing a ReLU's kink, but large enough for float64.
 # Multiply _STEP by this when rounding error would swamp it, either because the model uses float32
@@ -49,8 +47,8 @@ _MAX_NAMES = 3
 _SENDS_FIRST = re.compile("c10d::send|_c10d_functional::all_(to_all|gather)")
 _SENDS_SECOND = re.compile("c10d::_?(alltoall|allgather)")
 
-Shifts = dict[str, Tensor]
-Derivatives = tuple[Tensor, Tensor]  # Analytical and numerical, along random directions.
+type Shifts = dict[str, Tensor]
+type Derivatives = tuple[Tensor, Tensor]  # Analytical and numerical, along random directions.
 
 
 def finite_differences_error(problem: str, hint: str) -> InconclusiveError:

@@ -13,30 +13,25 @@ import ctypes
 import random
 import threading
 from collections import deque
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain
 from queue import Empty, SimpleQueue
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import torch
+from torch import Tensor
 
 from .._protocol.description import Label
 from .._protocol.diagnosis import Diagnosis, RankCall, diagnose, hint_for_missing_rank
 from .._protocol.plan import spec_of
 from .._protocol.tensor_bytes import memory_of
+from .._protocol.transport import Message
 from .._utils.reporting import RankAndSize, rank_error
 from .._utils.torch_internals import dispatch_mode_flags, set_dispatch_mode_flags
 from ..errors import ExchangeClosed, ExchangeMismatch
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from torch import Tensor
-
-    from .._protocol.transport import Message
-
 
 # Python's recursion limits assume a stack as large as the main thread's on Linux. With a smaller
 # stack, deep recursion segfaults instead of raising an error. The stack only uses memory for the
