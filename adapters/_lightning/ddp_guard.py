@@ -5,7 +5,7 @@ from __future__ import annotations
 import secrets
 from collections.abc import Container, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, override
 
 import torch
 from torch import Tensor
@@ -227,9 +227,11 @@ class _NoGradient(torch.autograd.Function):
     """Returns a scalar that depends on the parameters but gives them ``None`` gradients."""
 
     @staticmethod
+    @override
     def forward(_ctx: Any, *parameters: Tensor) -> Tensor:
         return torch.zeros((), device=parameters[0].device)
 
     @staticmethod
+    @override
     def backward(ctx: Any, _gradient: Tensor) -> tuple[None, ...]:
         return (None,) * len(ctx.needs_input_grad)

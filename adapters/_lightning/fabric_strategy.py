@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Callable
 from contextlib import nullcontext
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, override
 
 from torch import is_tensor, nn
 from torch.nn.parallel import DistributedDataParallel
@@ -27,20 +27,13 @@ from collectives._utils.torch_internals import ignored_by_ddp
 from . import internals
 from .packages import EitherPackage, import_packages
 from .rank_local import RankLocalMixinBase, sync_scaler
+from .type_hints import StaticFabricStrategy
 
 type Method = Callable[..., Any]
 
 
-class RankLocalMixin(RankLocalMixinBase):
-    """Adds :class:`RankLocalStrategy`'s behavior to a custom DDP or single-device strategy.
-
-    List it as the first base class.
-
-    Example::
-
-        class Strategy(RankLocalMixin, SingleDeviceStrategy):
-            pass
-    """
+class _Overrides(RankLocalMixinBase, StaticFabricStrategy):
+    """Implements :class:`RankLocalMixin`."""
 
     # Given only an optimizer, a submodule or a state dict, we can't find the module that was passed
     # to rank_local. In those cases, we fall back on the most recently registered module's state.
@@ -58,6 +51,7 @@ class RankLocalMixin(RankLocalMixinBase):
         if control is not None:
             patch_method(control, "no_backward_sync", _no_backward_sync)
 
+    @override
     def process_dataloader(self, dataloader: Any) -> Any:
         """Check that a loader's sampler matches ``samples=``."""
         sampler = getattr(dataloader.batch_sampler, "sampler", dataloader.sampler)
@@ -76,6 +70,7 @@ class RankLocalMixin(RankLocalMixinBase):
             problem = "a DataLoader's sampler gives each rank different samples"
             raise different_samples_error(latest.selection, latest.exchange, problem)
 
+    @override
     def setup_module(self, module: nn.Module) -> Any:
         """Prepare the rank-local state, and wrap the module unless DDP has nothing to average."""
         local_state = find_rank_local_state(module)
@@ -96,6 +91,7 @@ class RankLocalMixin(RankLocalMixinBase):
             local_state.watch_ddp(wrapped)
         return wrapped
 
+    @override
     def setup_optimizer(self, optimizer: Optimizer) -> Any:
         """Reject optimizers that assume replicated parameters but are given rank-local ones."""
         latest = self._latest
@@ -104,6 +100,7 @@ class RankLocalMixin(RankLocalMixinBase):
             latest.check_optimizers([optimizer])
         return super().setup_optimizer(optimizer)
 
+    @override
     def clip_gradients_norm(
         self, module: nn.Module, optimizer: Optimizer, *args: Any, **options: Any
     ) -> Any:
@@ -119,12 +116,13 @@ class RankLocalMixin(RankLocalMixinBase):
         parameters = self.precision.main_params(optimizer)
         return RankLocalParameters(local_state).clip_grad_norm_(parameters, *args, **options)
 
+    @override
     def save_checkpoint(
         self,
         path: Any,
         state: dict[str, Any],
         storage_options: object = None,
-        filter: object = None,  # noqa: A002 - Fabric passes it by this name.
+        filter: Any = None,
     ) -> None:
         """Save every rank's shard to a single file."""
         local_state = self._find_local_state_in(state)
@@ -140,6 +138,7 @@ class RankLocalMixin(RankLocalMixinBase):
             write = self._find_writer(storage_options)
             write_checkpoint(local_state, path, checkpoint, state, write)
 
+    @override
     def load_checkpoint(self, path: Any, state: Any = None, *args: Any, **options: Any) -> Any:
         """Load this rank's shard from a checkpoint file."""
         if state is not None and not isinstance(state, dict):  # Called by fabric.load_raw.
@@ -173,6 +172,22 @@ class RankLocalMixin(RankLocalMixinBase):
             if local_state is not None:
                 return local_state
         return self._latest
+
+
+# Hide the base class from type checkers, since users may combine the mixin with any strategy.
+_Untyped: Any = _Overrides
+
+
+class RankLocalMixin(_Untyped):  # type: ignore[misc]
+    """Adds :class:`RankLocalStrategy`'s behavior to a custom DDP or single-device strategy.
+
+    List it as the first base class.
+
+    Example::
+
+        class Strategy(RankLocalMixin, SingleDeviceStrategy):
+            pass
+    """
 
 
 _PACKAGES = import_packages("lightning.fabric", "lightning_fabric")

@@ -13,7 +13,7 @@ import signal
 import weakref
 from collections.abc import Callable, Collection
 from functools import partial
-from typing import Any
+from typing import Any, override
 
 from torch import distributed as dist
 
@@ -76,6 +76,7 @@ class Preemption(Callback):
         """Exclude the handlers, which are only valid in this process."""
         return {**self.__dict__, "signals": None}
 
+    @override
     def setup(self, trainer: Any, *_: Any, **__: Any) -> None:
         """Wrap Lightning's methods and block the requeue signal, if this is a ``fit``."""
         if trainer.state.fn == "fit" and (trainer.world_size == 1 or make_world(trainer)):
@@ -88,28 +89,33 @@ class Preemption(Callback):
             # starts the DataLoader workers.
             self._blocked = block_requeue_signal(trainer)
 
+    @override
     def on_train_start(self, *_: Any, **__: Any) -> None:
         """Run the first cross-rank signal check."""
         if self.signals is not None:
             self.signals.start_training()
 
+    @override
     def on_train_batch_end(self, *_: Any, **__: Any) -> None:
         """Schedule a sync point for after this batch's remaining hooks."""
         if self.signals is not None:
             self.signals.end_training_batch()
 
+    @override
     def on_validation_batch_start(self, trainer: Any, *_: Any, **__: Any) -> None:
         """Synchronize the ranks between validation batches."""
         if self.signals is not None and not trainer.sanity_checking:
             self.signals.start_validation_batch()
 
+    @override
     def on_train_end(self, *_: Any, **__: Any) -> None:
         """Unblock the requeue signal before Lightning removes its handler."""
         if self._blocked:
             signal.pthread_sigmask(signal.SIG_UNBLOCK, self._blocked)
             self._blocked = ()
 
-    def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:  # noqa: ARG002
+    @override
+    def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:
         """If a rank was lost, skip the strategy's collectives so that later hooks don't hang.
 
         The collectives work normally again once the process group is replaced.
@@ -121,6 +127,7 @@ class Preemption(Callback):
                 patch_method(trainer.strategy, name, partial(_unless_broken, broken))
         self.teardown(trainer)
 
+    @override
     def teardown(self, trainer: Any, *_: Any, **__: Any) -> None:
         """Unwrap the loops, and handle any signals received since the last sync point."""
         self.on_train_end()

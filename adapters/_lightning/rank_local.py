@@ -22,11 +22,14 @@ from collectives.errors import ContextError
 from .trainer_state import is_plain_ddp
 from .type_hints import LightningModule, Trainer
 
-_Strategy: Any = object  # A placeholder for the strategy class that the mixin is combined with.
 
-
-class RankLocalMixinBase(_Strategy):  # type: ignore[misc]
+class RankLocalMixinBase:
     """The base class for the Trainer and Fabric versions of ``RankLocalMixin``."""
+
+    # The strategy class that the mixin is combined with provides these.
+    checkpoint_io: Any
+    root_device: Any
+    world_size: Any
 
     @property
     def _has_peers(self) -> bool:

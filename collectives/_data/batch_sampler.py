@@ -9,7 +9,7 @@ from __future__ import annotations
 import operator
 from collections.abc import Callable, Iterable, Iterator, Sequence, Sized
 from numbers import Integral
-from typing import Any, cast
+from typing import Any, cast, override
 
 from torch.utils.data import DataLoader, Dataset, DistributedSampler, IterableDataset
 
@@ -144,11 +144,13 @@ class GlobalBatchSampler(DistributedSampler[list[int]]):
     def __reduce__(self) -> tuple[Any, ...]:
         return _create_sampler, (self._order, self.batch_size, self.drop_last)
 
+    @override
     def __len__(self) -> int:
         # Fabric's count may already be the next epoch's.
         epoch = self._order.given_epoch()
         return self.find_epoch(self._order.latest_epoch if epoch is None else epoch).num_steps
 
+    @override
     def __iter__(self) -> Iterator[list[int]]:
         return _Pass(self)
 
@@ -177,6 +179,7 @@ class GlobalBatchSampler(DistributedSampler[list[int]]):
         """The number of data-parallel replicas."""
         return len(self._find_replicas().ranks)
 
+    @override
     def set_epoch(self, epoch: int) -> None:
         """Choose the order for the next pass. A Trainer uses its own epoch instead."""
         # If the sampler was passed as sampler=, Fabric calls this method with its own count.

@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from copy import copy
 from functools import partial
 from hashlib import blake2b
-from typing import Any, NoReturn
+from typing import Any, NoReturn, override
 
 import numpy as np
 import torch
@@ -121,6 +121,7 @@ class SeededDataset[T](Dataset[T]):
     def __len__(self) -> int:
         return len(self.__wrapped__)
 
+    @override
     def __getitem__(self, index: object) -> NoReturn:
         # The caller may be a wrapper like ConcatDataset, whose samples would silently be unseeded.
         raise ArgumentError(_CANNOT_SEED)

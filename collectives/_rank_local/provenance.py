@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from typing import Any, NoReturn
+from typing import Any, NoReturn, override
 
 import torch
 from torch import Tensor
@@ -44,9 +44,11 @@ class ShardEntry(Tensor):
 
     __create_chunk_list__ = __create_write_items__  # Called when loading.
 
+    @override
     def __reduce_ex__(self, protocol: Any) -> Any:
         return self.as_subclass(Tensor).__reduce_ex__(protocol)  # Keep this class out of files.
 
+    @override
     def __deepcopy__(self, memo: object) -> Tensor:
         return self.clone()  # The default doesn't support subclasses.
 

@@ -7,7 +7,7 @@ import re
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, override
 
 import torch
 from torch import Tensor, nn
@@ -67,6 +67,7 @@ class ExactMode(TorchDispatchMode):
         self._keeps_dropout = keeps_dropout
         self._mask: Tensor | None = None
 
+    @override
     def __torch_dispatch__(self, op: Any, _types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if kwargs.get("dtype") in _UPCAST_DTYPES:
             kwargs["dtype"] = _UPCAST_DTYPES[kwargs["dtype"]]
@@ -236,6 +237,7 @@ def _normalize_channels(x: Tensor, weight: Any, bias: Any, running_mean: Any, *o
 class _LocalBatchNorm(nn.BatchNorm1d):
     """A replacement for ``SyncBatchNorm`` that accepts inputs with any number of dimensions."""
 
+    @override
     def forward(self, x: Tensor) -> Tensor:
         return super().forward(x.unsqueeze(-1).flatten(2)).view_as(x)
 

@@ -25,7 +25,7 @@ import re
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
 from itertools import count, islice
-from typing import Any
+from typing import Any, override
 from unittest.mock import patch
 
 import torch
@@ -81,6 +81,7 @@ class FreezeDetachedMode(TorchDispatchMode):
         self._unfreezes = unfreezes
         self._numbers = count()
 
+    @override
     def __torch_dispatch__(self, op: Any, _types: Any, args: Any = (), kwargs: Any = None) -> Any:
         tensors = [x for x in pytree.tree_leaves(args) if isinstance(x, Tensor)]
         for x in tensors:
