@@ -5,7 +5,7 @@ indices carries the seed, the epoch and its position to whichever process loads 
 doesn't store any random numbers, so the way we derive them must never change.
 """
 
-from __future__ import annotations
+# Don't postpone annotations here. In strings, get_type_hints can't find a class's type parameters.
 
 import random
 import struct
