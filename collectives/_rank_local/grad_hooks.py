@@ -16,7 +16,6 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.hooks import RemovableHandle
 from torch.utils.weak import WeakIdKeyDictionary
 
-from .._engine.communicator import Communicator
 from .._operations.host_values import CallKey, gather_integers
 from .._training.coordination import is_equal_across_ranks
 from .._training.ddp import needs_ddp, shared_parameters, shared_tensors
@@ -53,10 +52,6 @@ class _Registration(NamedTuple):
 # This is global because a parameter can belong to two rank_local models, and one optimizer can
 # cover both.
 _registrations = WeakIdKeyDictionary()
-# Each communicator's GradHooks in creation order, which is the same on all ranks.
-_hooks_by_communicator: weakref.WeakKeyDictionary[Communicator, list[weakref.ref[GradHooks]]] = (
-    weakref.WeakKeyDictionary()
-)
 
 
 @dataclass
@@ -131,7 +126,7 @@ class GradHooks:
         self._queued_pass: int | None = None  # The last backward pass we queued a callback for.
 
         communicator = exchange._endpoint.communicator
-        self._hooks_with_replicas = _hooks_by_communicator.setdefault(communicator, [])
+        self._hooks_with_replicas = communicator.grad_hooks
         self._model_index = len(self._hooks_with_replicas)
         # Hooks only get a weak reference to this object, because the garbage collector can't detect
         # cycles that go through them.
@@ -140,7 +135,7 @@ class GradHooks:
         if not needs_ddp(selection.module):
             self._handles += replace_ddp(selection.module, control_exchange)
         if self.has_replicas:
-            self._hooks_with_replicas.append(self._reference)
+            communicator.add_grad_hooks(self._reference)
             # Also hook the root of the token chain. Any backward pass from a loss that went through
             # join() reaches it, even if it doesn't reach this rank's parameters.
             root_token = communicator.order.root_token
