@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Protocol
+from collections.abc import Sequence
+from typing import Any, Protocol
 
-if TYPE_CHECKING:
-    from collections.abc import Sequence
+from torch.nn import Module
 
-    from torch.nn import Module
-
-    from .._runtime.context import Context
+from .._runtime.context import Context
 
 
 class AdapterHooks(Protocol):

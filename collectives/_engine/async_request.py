@@ -8,22 +8,17 @@ unverified at a time, and its results are never exposed before it's verified.
 from __future__ import annotations
 
 import time
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Mapping, Sequence
 
 import torch
+from torch import Tensor
 
 from .._network.transports.device import current_stream, wait_for_stream
+from .._protocol.description import Label
 from .._utils.capture import is_capturing
 from .._utils.reporting import rank_error
+from .call import Call
 from .request import Request, exchange_scope
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
-
-    from torch import Tensor
-
-    from .._protocol.description import Label
-    from .call import Call
 
 
 def start(

@@ -3,18 +3,16 @@
 from __future__ import annotations
 
 import operator
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import Generic, TypeVar
 
 import torch
 from torch.utils.data import get_worker_info
 
+from .._runtime.context import Context
 from ..topology import Topology
 from . import guards
+from .communicator import Communicator
 from .endpoint import Endpoint
-
-if TYPE_CHECKING:
-    from .._runtime.context import Context
-    from .communicator import Communicator
 
 TopologyT_co = TypeVar("TopologyT_co", bound=Topology, default=Topology, covariant=True)
 

@@ -5,21 +5,18 @@ Every result gets its own memory unless the plan allows aliasing. Buffers aren't
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from collections.abc import Sequence
+from typing import Any
 
 import torch
 from torch import Tensor
 
+from .._protocol.messages import Bucket
 from .._protocol.transport import Message
 from .._utils.memory import allocate, needs_snapshot
 from .._utils.precision import cat
 from .._utils.torch_internals import is_zero_tensor
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from .._protocol.messages import Bucket
-    from .call import Call
+from .call import Call
 
 
 def materialize_inputs(call: Call, tensors: Sequence[Tensor | None]) -> list[Any]:

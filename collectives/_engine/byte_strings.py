@@ -7,21 +7,16 @@ transfer then sends a record: the message's length, whether the message follows,
 from __future__ import annotations
 
 import struct
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
 
 import torch
 
-from .._protocol.plan import spec_of
+from .._protocol.plan import Plan, spec_of
 from .._protocol.transport import eager_limit
 from .._utils.torch_internals import disable_transforms
 from . import request
 from .call import prepare_call
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from .._protocol.plan import Plan
-    from .endpoint import Endpoint
+from .endpoint import Endpoint
 
 _HEADER = struct.Struct("<Q?")
 _EMPTY = torch.empty(0, dtype=torch.uint8, device="cpu")

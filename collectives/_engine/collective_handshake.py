@@ -5,19 +5,16 @@ This takes O(log n) rounds of envelopes on an accelerator, and one round with al
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NoReturn
+from collections.abc import Mapping
+from typing import NoReturn
 
 from .._protocol.checksum import head_sum
 from .._protocol.envelope import Route, encode_description
+from .._protocol.messages import Payload
 from ..errors import ExchangeMismatch
+from .call import Call
 from .gradient_flow import loses_gradient, lost_gradient_error
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from .._protocol.messages import Payload
-    from .call import Call
-    from .handshake import Handshake
+from .handshake import Handshake
 
 
 def verify_collective(call: Call, handshake: Handshake, local_bits: Mapping[int, int]) -> None:

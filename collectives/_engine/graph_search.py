@@ -2,20 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+from torch import Tensor
 
 from .._utils.autograd_graph import MAX_UNPROTECTED_NODES, protect
-from .._utils.reporting import at_rank
+from .._utils.reporting import Ranked, at_rank
 from .._utils.torch_internals import forward_ad_active, saved_tensors_freed
 from ..errors import ExchangeError
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from torch import Tensor
-
-    from .._utils.reporting import Ranked
 
 _MAX_VISITED_NODES = 1000
 

@@ -8,28 +8,23 @@ with each peer, while native collectives may need more rounds (see ``collective_
 from __future__ import annotations
 
 import time
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from io import SEEK_END, BytesIO
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
+from torch import Tensor
 
 from .._network.progress import Wait
 from .._protocol.description import CallPosition, Label
-from .._protocol.envelope import NO_FORWARD, REPEATED, encode_position, make_key
+from .._protocol.envelope import NO_FORWARD, REPEATED, Route, encode_position, make_key
 from .._protocol.tensor_bytes import memory_of
 from .._utils.call_site import find_call_site
 from .._utils.torch_internals import inside_backward, running_node
 from .._utils.torch_internals.checkpoints import inside_checkpoint, inside_reentrant_checkpoint
+from .call import Call
 from .gradient_flow import NO_GRAD, loses_gradient, lost_gradient_error, select_by_bits, to_bits
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Mapping, Sequence
-
-    from torch import Tensor
-
-    from .._protocol.envelope import Route
-    from .call import Call
 
 
 class Handshake:

@@ -7,26 +7,20 @@ leaves are packed as they are for NCCL, and each rank sums entire buckets before
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import reduce
-from typing import TYPE_CHECKING
 
 import torch
+from torch import Tensor
 
 from .._network.transports.device import reduction_dtype
-from .._protocol.transport import Message
+from .._protocol.description import Label
+from .._protocol.plan import Native, Plan
+from .._protocol.transport import Message, PayloadTransport, Work
 from .._utils.memory import allocate
+from .._utils.reporting import Ranked
 from .buffers import copy_into
 from .routing import peers_of
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from torch import Tensor
-
-    from .._protocol.description import Label
-    from .._protocol.plan import Native, Plan
-    from .._protocol.transport import PayloadTransport, Work
-    from .._utils.reporting import Ranked
 
 
 def post_on_host(

@@ -7,18 +7,14 @@ ranks, so a rank that doesn't pass any channels-last tensor converts its results
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from collections.abc import Sequence
+from typing import Any
 
 import torch
+from torch import Tensor
 
 from .._utils.memory import memory_format_of
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from torch import Tensor
-
-    from .call import Call
+from .call import Call
 
 
 def find_channels_last(tensors: Sequence[Tensor | None]) -> set[int]:

@@ -7,14 +7,11 @@ import signal
 import socket
 import sys
 import threading
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING
 
 from .._runtime.timeouts import start_daemon
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 # The signals that users, launchers and schedulers send to stop a job or warn that it's about to be
 # stopped. Only two of them exist on Windows.

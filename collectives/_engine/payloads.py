@@ -3,22 +3,19 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+from torch import Tensor
 
 from .._network.transports.device import DeviceTransport
+from .._protocol.transport import Message, Work
 from .buffers import make_messages, unpack_messages
+from .call import Call
+from .handshake import Handshake
 from .host_collective import post_on_host
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from torch import Tensor
-
-    from .._protocol.transport import Message, Work
-    from .call import Call
-    from .handshake import Handshake
 
 _LAST_POST_TIMEOUT = 1.0  # How long a failed exchange waits for NCCL to connect, in seconds.
 

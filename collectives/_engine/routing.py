@@ -6,14 +6,16 @@ may also be copied locally, or have no rank at the other end. The resulting rout
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import lru_cache
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from .._protocol.checksum import CHECKSUM_BITS, Checksum
-from .._protocol.description import digest
+from .._protocol.description import Description, digest
 from .._protocol.dissemination import dissemination
 from .._protocol.envelope import Route, encode_description
 from .._protocol.messages import (
+    Bucket,
     Payload,
     differentiable,
     digest_of_payload,
@@ -23,17 +25,10 @@ from .._protocol.messages import (
     make_bucket,
     payloads_by_peer,
 )
-from .._protocol.plan import Spec
+from .._protocol.plan import Native, Plan, Spec
 from .._protocol.transport import eager_limit
+from .._utils.reporting import Ranked
 from .statistics import Volume
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from .._protocol.description import Description
-    from .._protocol.messages import Bucket
-    from .._protocol.plan import Native, Plan
-    from .._utils.reporting import Ranked
 
 
 class Routing(NamedTuple):

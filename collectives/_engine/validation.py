@@ -3,24 +3,19 @@
 from __future__ import annotations
 
 import cmath
+from collections.abc import Iterable, Sequence
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import Tensor
 
-from .._protocol.envelope import MAX_GRADIENTS
+from .._protocol.envelope import MAX_GRADIENTS, Route
 from .._protocol.messages import differentiable
-from .._utils.reporting import rank_error
+from .._protocol.plan import Plan, Spec
+from .._utils.reporting import Ranked, rank_error
 from .._utils.torch_internals import disable_dispatch_modes, is_zero_tensor
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
-    from .._protocol.envelope import Route
-    from .._protocol.plan import Plan, Spec
-    from .._utils.reporting import Ranked
-    from .communicator import Communicator
+from .communicator import Communicator
 
 MAX_DIMS = 63  # PyTorch can only reduce 64 dimensions, and we add one for the ranks.
 _PLAIN_CLASSES = frozenset({Tensor, torch.nn.Parameter})

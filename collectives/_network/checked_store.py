@@ -8,25 +8,19 @@ from __future__ import annotations
 
 import math
 import time
-from typing import TYPE_CHECKING, Any
+from collections.abc import Mapping
+from typing import Any
 
 import torch.distributed as dist
-from torch.distributed import PrefixStore  # type: ignore[attr-defined]  # not in __all__
+from torch.distributed import PrefixStore, ProcessGroup, Store  # type: ignore[attr-defined]
 
 from .._protocol import records
 from .._protocol.description import digest, format_ranks
 from .._runtime.polling import poll_intervals
 from .._utils.reporting import at_rank
 from .._utils.torch_internals import default_store, process_groups
-from ..errors import ExchangeTimeout
+from ..errors import ExchangeTimeout, MalformedRecord
 from .store_health import StoreHealth, default_store_health
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from torch.distributed import ProcessGroup, Store  # type: ignore[attr-defined]
-
-    from ..errors import MalformedRecord
 
 _MAX_COUNTER = 1 << 62  # The store's counters are signed 64-bit integers.
 

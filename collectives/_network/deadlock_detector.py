@@ -33,10 +33,11 @@ from __future__ import annotations
 import logging
 import threading
 import time
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
 from itertools import pairwise
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from .._protocol.description import digest, format_ranks
 from .._protocol.diagnosis import Diagnosis, RankCall, diagnose, hint_for_missing_rank
@@ -45,14 +46,9 @@ from .._runtime.polling import poll_until
 from .._runtime.settings import stall_seconds
 from .._runtime.timeouts import reply_timeout, start_daemon
 from ..errors import MalformedRecord
+from .checked_store import CheckedStore
+from .progress import Activity, SequenceNumbers, Wait
 from .status import Cause, ExitReason, PublishedStatus, Status
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from .checked_store import CheckedStore
-    from .progress import Activity, SequenceNumbers, Wait
-
 
 _log = logging.getLogger("collectives")
 

@@ -19,16 +19,14 @@ exit handler such as Lightning's. Nothing is replaced until some rank has had an
 from __future__ import annotations
 
 import sys
+from collections.abc import Callable, Container
 from functools import wraps
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import Any, NoReturn
 
 import torch
 import torch.distributed as dist
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Container
-
-    from .failed_exit import FailedExit
+from .failed_exit import FailedExit
 
 
 def watch_sys_exit(record: Callable[[Any], None]) -> None:

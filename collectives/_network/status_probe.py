@@ -22,8 +22,9 @@ import logging
 import math
 import threading
 import time
+from collections.abc import Callable, Iterable
 from functools import partial
-from typing import TYPE_CHECKING, Literal, NamedTuple
+from typing import Literal, NamedTuple
 
 from .._protocol.diagnosis import LONGER_TIMEOUT, UNLESS_SLOW, hint_for_missing_rank
 from .._protocol.records import encode, parse, shorten
@@ -34,16 +35,11 @@ from .._runtime.timeouts import reply_timeout, start_daemon
 from .._utils import reporting
 from .._utils.call_site import locate_thread
 from ..errors import MalformedRecord
-from .deadlock_detector import poll_interval
+from .deadlock_detector import DeadlockDetector, poll_interval
+from .progress import Activity, Wait
 from .status import Cause, ExitReason, Status
+from .transports.host import HostTransport
 from .transports.links import MAX_EXIT_MESSAGE_BYTES, MAX_STATUS_MESSAGE_BYTES
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from .deadlock_detector import DeadlockDetector
-    from .progress import Activity, Wait
-    from .transports.host import HostTransport
 
 _log = logging.getLogger("collectives")
 

@@ -22,16 +22,12 @@ Source: Freivalds 1977, "Probabilistic machines can use less running time".
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from operator import mul
-from typing import TYPE_CHECKING
 
 from .description import digest
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
-    from .plan import Plan
+from .plan import Plan
 
 PRIME = 2**61 - 1
 CHECKSUM_BITS = 122  # Both sums are packed into one number: window * PRIME + head.

@@ -13,10 +13,8 @@ from __future__ import annotations
 
 import ctypes
 import sys
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from torch import Tensor
+from torch import Tensor
 
 # A view of the entire address space, which doesn't allocate anything. It starts at address 1
 # because 0 isn't a valid base address.

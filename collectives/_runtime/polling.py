@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 import time
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
+from collections.abc import Iterator
 
 _POLLS_PER_SECOND = 4000  # Target limit on the total polling load, across all ranks.
 _POLL_INTERVAL = 0.05  # Maximum interval in a small group, in seconds.

@@ -9,11 +9,12 @@ from __future__ import annotations
 import multiprocessing
 from collections.abc import Callable
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 import torch
 from torch import distributed as dist
 from torch.distributed import ProcessGroup
+from torch.distributed.device_mesh import DeviceMesh
 
 from .._utils.duck_typing import is_instance
 from .._utils.pickling import pickled_class, pickled_function
@@ -28,9 +29,6 @@ from .launch import (
     find_launch,
     local_and_node_rank,
 )
-
-if TYPE_CHECKING:
-    from torch.distributed.device_mesh import DeviceMesh
 
 type GroupOrFunction = ProcessGroup | Callable[[], ProcessGroup | None]
 

@@ -6,7 +6,6 @@ import os
 import sys
 import tempfile
 from datetime import timedelta
-from typing import TYPE_CHECKING
 
 import torch.distributed as dist
 
@@ -14,10 +13,7 @@ import torch.distributed as dist
 from torch.distributed import FileStore, PrefixStore, Store, TCPStore  # type: ignore[attr-defined]
 
 from ..errors import ContextError
-from .launch import address_of
-
-if TYPE_CHECKING:
-    from .launch import Launch
+from .launch import Launch, address_of
 
 
 def hosts_store(launch: Launch) -> bool:

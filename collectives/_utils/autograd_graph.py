@@ -15,11 +15,9 @@ To avoid this, call :func:`protect` from any code that might visit more than
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any
 
 MAX_UNPROTECTED_NODES = 1000
 _EDGES = "collectives.edges"

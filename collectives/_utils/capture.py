@@ -6,12 +6,8 @@ repeats the device work, but none of the host-side code.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import torch
-
-if TYPE_CHECKING:
-    from torch import Tensor
+from torch import Tensor
 
 
 def is_capturing() -> bool:

@@ -8,14 +8,12 @@ garbage collector.
 from __future__ import annotations
 
 import weakref
+from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ..errors import ContextError
 from .pickling import pickled_class
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 
 @pickled_class("override")

@@ -8,14 +8,11 @@ Functions that run on every step can't afford a decorator, so their names are pa
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from contextlib import contextmanager
 from operator import attrgetter
-from typing import TYPE_CHECKING
 
 import torch
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 
 def missing_name_error(cause: Exception) -> ImportError:

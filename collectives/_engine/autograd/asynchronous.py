@@ -10,12 +10,14 @@ each node does in backward::
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, override
+from collections.abc import Callable, Sequence
+from typing import Any, override
 
 import torch
 from torch import Tensor
 
 from ..._network.transports.device import current_stream, deferred_stream_wait, wait_for_stream
+from ..._protocol.plan import Plan, Spec
 from ..._utils.reporting import rank_error
 from ..._utils.torch_internals import (
     after_backward,
@@ -26,9 +28,11 @@ from ..._utils.torch_internals import (
 )
 from ...errors import ExchangeError
 from .. import async_request, guards
-from ..call import Signature, prepare_call
+from ..call import Call, Signature, prepare_call
+from ..endpoint import Endpoint
 from ..entry_points import short_traceback
-from ..gradient_flow import find_aliases
+from ..gradient_flow import GradientFlow, RequiresGradFlags, find_aliases
+from ..order import Chain
 from .communicate import (
     Backward,
     Gradients,
@@ -47,15 +51,6 @@ from .token import (
     prepare_inputs,
     record_no_grad_exchange,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from ..._protocol.plan import Plan, Spec
-    from ..call import Call
-    from ..endpoint import Endpoint
-    from ..gradient_flow import GradientFlow, RequiresGradFlags
-    from ..order import Chain
 
 
 def start_communicate(

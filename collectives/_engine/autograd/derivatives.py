@@ -2,21 +2,17 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Container, Sequence
 
 import torch
 from torch import Tensor
 
 from ..._protocol.messages import differentiable
+from ..._protocol.plan import Spec
 from ..._utils.reporting import rank_error
 from ..._utils.torch_internals import transforms_active
+from ..call import Call
 from ..validation import have_storage
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Container, Sequence
-
-    from ..._protocol.plan import Spec
-    from ..call import Call
 
 
 def to_dense(gradient: Tensor | None) -> Tensor | None:

@@ -12,8 +12,9 @@ scalar that's false in that case. Then, for the part of the graph that only lead
 from __future__ import annotations
 
 from collections import Counter, defaultdict
+from collections.abc import Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -28,9 +29,6 @@ from ..._utils.torch_internals import (
 )
 from ..._utils.torch_internals.frames import grad_call_edges
 from .none_grads import running_filter
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 # The indices of the flags that a gradient depends on. It's real if any of them is true.
 type Sources = frozenset[int]

@@ -2,22 +2,17 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
 
 import torch
 from torch import Tensor
 
 from ..._protocol.messages import local_copies
-from ..._protocol.plan import spec_of
+from ..._protocol.plan import Plan, Spec, spec_of
 from ..._utils.compiler import is_tracing
+from ..endpoint import Endpoint
 from ..validation import check_fill, check_local_copies, check_plan, common_device
 from .dry_run import check_dry_run, make_dummy_results
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from ..._protocol.plan import Plan, Spec
-    from ..endpoint import Endpoint
 
 
 def run_locally(

@@ -17,12 +17,14 @@ gradient from another rank.
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, override
+from typing import Any, override
 
 import torch
 from torch import Tensor
 
+from ..._protocol.plan import Spec
 from ..._utils.autograd_graph import walk_once
 from ..._utils.capture import is_capturing
 from ..._utils.torch_internals import (
@@ -40,11 +42,6 @@ from ..._utils.torch_internals.fsdp2 import is_sharded_parameter
 from ..order import TOKEN_SHAPE
 from ..validation import are_plain
 from .derivatives import none_at
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from ..._protocol.plan import Spec
 
 _VISITED = "collectives.visited"
 _FILTER = "collectives.filter"

@@ -7,16 +7,14 @@ but don't pass on a gradient. An autograd node that only gets stand-ins returns 
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from collections.abc import Sequence
+from typing import Any
 
 import torch
 from torch import Tensor
 
 from ..._utils.torch_internals import function_module, running_node
 from .none_grads import Replace
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 _HOOK = "collectives.stand_ins"
 

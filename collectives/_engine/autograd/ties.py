@@ -11,14 +11,11 @@ to sum the gradients. For example, with three ranks::
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
 
-if TYPE_CHECKING:
-    from collections.abc import Sequence
+from torch import Tensor
 
-    from torch import Tensor
-
-    from ..._protocol.plan import Spec
+from ..._protocol.plan import Spec
 
 
 def find_matches(

@@ -7,15 +7,11 @@ shapes can't change between replays.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from ..._utils.reporting import rank_error
 from ...topology.schedule import Schedule
-
-if TYPE_CHECKING:
-    from ..call import Call
-    from ..communicator import Communicator
-    from ..endpoint import Endpoint
+from ..call import Call
+from ..communicator import Communicator
+from ..endpoint import Endpoint
 
 
 def check_captured_exchange(endpoint: Endpoint, communicator: Communicator, operation: str) -> None:

@@ -14,20 +14,17 @@ import inspect
 import multiprocessing
 import traceback
 import zlib
-from typing import TYPE_CHECKING, Any
+from collections.abc import Collection
+from typing import Any
 
 import torch.distributed as dist
 
+from ..._runtime.context import Context
 from ..._utils.call_site import CallSite
 from ..._utils.duck_typing import is_instance
 from ..._utils.reporting import at_rank, see_docs
 from ...errors import ContextError
-
-if TYPE_CHECKING:
-    from collections.abc import Collection
-
-    from ..._runtime.context import Context
-    from ..endpoint import Endpoint
+from ..endpoint import Endpoint
 
 LOADER_HOOKS = ("train_dataloader", "val_dataloader", "test_dataloader", "predict_dataloader")
 _HOOKS = ("setup", "configure_model", *LOADER_HOOKS)

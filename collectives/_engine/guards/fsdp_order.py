@@ -25,14 +25,17 @@ from __future__ import annotations
 import os
 import time
 from collections import Counter, defaultdict
+from collections.abc import Collection, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple, cast, override
+from typing import Any, NamedTuple, cast, override
 from weakref import WeakKeyDictionary
 
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 from torch.autograd.function import BackwardCFunction
+from torch.autograd.graph import Node
+from torch.distributed import ProcessGroup
 
 from ..._network.checked_store import run_store
 from ..._protocol.records import (
@@ -45,16 +48,9 @@ from ..._utils import torch_internals as internals
 from ..._utils.autograd_graph import walk
 from ..._utils.reporting import at_rank, rank_error, see_docs
 from ..._utils.torch_internals import fsdp2
+from ..._utils.torch_internals.fsdp2 import FSDP2Unit
 from ...errors import ExchangeMismatch, MalformedRecord
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping, Sequence
-
-    from torch.autograd.graph import Node
-    from torch.distributed import ProcessGroup
-
-    from ..._utils.torch_internals.fsdp2 import FSDP2Unit
-    from ..communicator import Communicator
+from ..communicator import Communicator
 
 _COMPARED_PASSES = 3  # The number of backward passes to check for each module.
 # Ranks only wait for each other so that they all raise the error instead of hanging in FSDP2.

@@ -7,24 +7,19 @@ samplers. This doesn't communicate.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch.distributed as dist
 from torch.utils.data import RandomSampler, SubsetRandomSampler, WeightedRandomSampler
 
-from ..._protocol.plan import find_group
+from ..._protocol.plan import Axis, find_group
 from ..._utils.reporting import rank_error, see_docs
 from ..._utils.torch_internals import assume_constant_result
 from ...errors import ExchangeMismatch
-from ..endpoint import find_endpoint
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from ..._protocol.plan import Axis
-    from ...topology._group import Group
-    from ..endpoint import Endpoint
+from ...topology._group import Group
+from ..endpoint import Endpoint, find_endpoint
 
 _RANDOM_SAMPLERS = (RandomSampler, SubsetRandomSampler, WeightedRandomSampler)
 

@@ -14,7 +14,8 @@ manages a parameter, or if DDP itself rejected gradients that it won't average.
 from __future__ import annotations
 
 import gc
-from typing import TYPE_CHECKING, Any
+from collections.abc import Sequence
+from typing import Any
 
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
@@ -24,11 +25,7 @@ from ..._utils.autograd_graph import edges_without_tokens, walk_once
 from ..._utils.reporting import rank_error, see_docs
 from ..._utils.torch_internals import active_ddp, ignored_by_ddp, is_plain_backward
 from ...errors import ExchangeError
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from ..call import Call
+from ..call import Call
 
 # The parameters that we've already found not to belong to DDP.
 _without_ddp = WeakIdKeyDictionary()

@@ -17,8 +17,9 @@ from __future__ import annotations
 
 import threading
 from collections import defaultdict, deque
+from collections.abc import Iterator, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -32,11 +33,7 @@ from ..._utils.torch_internals import (
     is_plain_backward,
 )
 from ..._utils.torch_internals.frames import running_grad_call
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from ..communicator import Communicator
+from ..communicator import Communicator
 
 _COPYING_COLLECTIVES = ("all_reduce", "all_gather", "broadcast")  # All ranks get the same result.
 

@@ -15,13 +15,15 @@ raise an error.
 from __future__ import annotations
 
 import weakref
+from collections.abc import Sequence
 from contextlib import ExitStack
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from torch import Tensor
 from torch.utils.hooks import unserializable_hook
 
+from ..._protocol.description import Label
 from ..._utils.autograd_graph import edges_without_tokens
 from ..._utils.reporting import at_rank, see_docs
 from ..._utils.torch_internals import (
@@ -31,13 +33,8 @@ from ..._utils.torch_internals import (
     saved_tensors_freed,
 )
 from ...errors import ExchangeError
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from ..._protocol.description import Label
-    from ..call import Call
-    from ..gradient_flow import GradientFlow
+from ..call import Call
+from ..gradient_flow import GradientFlow
 
 _WATCH = "collectives.watch"
 

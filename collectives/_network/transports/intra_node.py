@@ -30,26 +30,22 @@ import sys
 import time
 import weakref
 from collections import deque
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+
+from torch import Tensor
 
 from ..._protocol.records import malformed
 from ..._protocol.transport import (
     MAX_EAGER_BYTES,
     MAX_HEADER_BYTES,
     ConnectionLostError,
+    Message,
     TransportTimeoutError,
+    Work,
 )
-from ...errors import ExchangeError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from torch import Tensor
-
-    from ..._protocol.transport import Message, Work
-    from ...errors import MalformedRecord
+from ...errors import ExchangeError, MalformedRecord
 
 type Frame = Sequence[bytes | memoryview]
 

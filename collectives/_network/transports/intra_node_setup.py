@@ -14,20 +14,16 @@ import socket
 import struct
 import sys
 import time
+from collections.abc import Callable, Collection
 from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from ..._protocol.description import digest
 from ..._runtime.node import boot_id
 from ..._runtime.settings import intra_node_enabled
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
-
-    from ..checked_store import CheckedStore
-
+from ..checked_store import CheckedStore
 from . import intra_node
 from .intra_node import IntraNodeTransport, PeerSocket
 

@@ -20,13 +20,11 @@ socket without losing data.
 from __future__ import annotations
 
 import threading
-from typing import TYPE_CHECKING, Any
+from collections.abc import Sequence
+from typing import Any
 
 from ..._runtime.polling import poll_until
 from . import gloo
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 MAX_EXIT_MESSAGE_BYTES = 8 << 10
 MAX_STATUS_MESSAGE_BYTES = 2 << 10

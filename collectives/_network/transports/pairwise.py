@@ -29,12 +29,15 @@ import socket
 import threading
 import time
 import zlib
+from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from datetime import timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple, override
+from typing import Any, NamedTuple, override
 
 import torch
+import torch.distributed as dist
+from torch import Tensor
 from torch.distributed import Store  # type: ignore[attr-defined]  # not in __all__
 
 from ..._protocol import records
@@ -43,17 +46,9 @@ from ..._protocol.transport import ConnectionLostError, TransportTimeoutError
 from ..._runtime.timeouts import start_daemon
 from ..._utils.torch_internals import new_gloo_backend
 from ...errors import PeerLost
-from .gloo import BARRIER_TAG
+from ..checked_store import CheckedStore
+from .gloo import BARRIER_TAG, Backend
 from .nics import SocketAddress
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    import torch.distributed as dist
-    from torch import Tensor
-
-    from ..checked_store import CheckedStore
-    from .gloo import Backend
 
 _MAX_MESSAGE_BYTES = 4 << 10
 _MAX_DIRECTORY_BYTES = 64 << 20

@@ -21,23 +21,20 @@ import sys
 import threading
 import time
 from collections import defaultdict, deque
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, suppress
 from datetime import timedelta
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
+
+from torch import Tensor
 
 from ..._protocol.description import format_ranks
 from ..._protocol.tensor_bytes import memory_of
 from ..._runtime.timeouts import start_daemon
+from ..checked_store import CheckedStore
 from .address import loopback_address
 from .gloo import PROBE_TAG
 from .nics import family_of
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
-
-    from torch import Tensor
-
-    from ..checked_store import CheckedStore
 
 REPLACES_GLOO = sys.platform != "linux"
 # Read the hostname at import. macOS renames a laptop when it joins a different network, and the

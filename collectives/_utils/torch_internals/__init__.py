@@ -16,15 +16,21 @@ from __future__ import annotations
 import multiprocessing
 import sys
 from collections import OrderedDict
+from collections.abc import Callable, Collection, Mapping
+from contextlib import AbstractContextManager
+from datetime import timedelta
 from functools import lru_cache, wraps
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal, cast
+from typing import Any, Literal, cast
 
 import torch
 import torch.distributed as dist
 import torch.utils.checkpoint
+from torch import Tensor
 from torch._subclasses import fake_tensor
 from torch.autograd import forward_ad
+from torch.autograd.graph import Node
+from torch.distributed import Store  # type: ignore[attr-defined]  # not in __all__
 from torch.nn.attention import SDPBackend
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils import _python_dispatch, _pytree
@@ -33,16 +39,6 @@ from ...errors import ExchangeError
 from ..duck_typing import is_instance
 from ..torch_version import explain_missing_names, missing_name_error, require
 from ..tracebacks import hide_internal_frames
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Mapping
-    from contextlib import AbstractContextManager
-    from datetime import timedelta
-
-    from torch import Tensor
-    from torch._C._distributed_c10d import Store
-    from torch.autograd.graph import Node
-
 
 # The names that the functions below use without `explain_missing_names`, followed by the ones that
 # they only compare or read with a default. See `torch_version.py`.

@@ -4,20 +4,17 @@ from __future__ import annotations
 
 import inspect
 import sys
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 import torch.distributed as dist
+from torch.autograd.graph import Node
 
 from ..duck_typing import is_instance
 from ..torch_version import missing_name_error, require
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
-
-    from torch.autograd.graph import Node
 from . import backward_pass_id
 
 

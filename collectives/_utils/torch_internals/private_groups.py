@@ -13,18 +13,15 @@ accepted that group in ``P2POp``, and had a hook that runs when a group is destr
 from __future__ import annotations
 
 import sys
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from datetime import timedelta
+from typing import Any
 
 import torch
 import torch.distributed as dist
 
 from ..torch_version import explain_missing_names, require
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-    from datetime import timedelta
-
 from . import backend_options_of
 
 
