@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import gc
+import inspect
 import sys
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -13,7 +15,6 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader, DistributedSampler
 
-import collectives._data
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Mesh, Ring, distributed_sampler, gather_samples
 from collectives._operations import host_values
@@ -39,7 +40,7 @@ def no_garbage_collection() -> Iterator[None]:
 
 def count_lines(batches: list[Tensor], exchange: Exchange, dst: int | None) -> int:
     """Count the package's calls and executed lines. Counting only calls would miss simple loops."""
-    (package,) = collectives._data.__path__
+    package = str(Path(inspect.getfile(inspect.unwrap(gather_samples))).parent)
     events = []
 
     def trace(frame: Any, event: str, _: object) -> Any:

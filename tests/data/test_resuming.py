@@ -20,7 +20,6 @@ from torch.optim.lr_scheduler import StepLR
 from torch.utils.data import DataLoader
 from torchdata.stateful_dataloader import StatefulDataLoader
 
-from adapters._lightning.internals import logger_step
 from adapters.lightning import LightningAdapter, RankLocalStrategy
 from collectives import Exchange, Ring, global_batch_sampler
 from collectives.errors import CheckpointError, ContextError
@@ -243,6 +242,11 @@ class PlainLoader(Scheduled):
     def train_dataloader(self) -> Any:
         loader = super().train_dataloader()
         return DataLoader(loader.dataset, batch_sampler=loader.batch_sampler, collate_fn=collate)
+
+
+def logger_step(trainer: Any) -> int:
+    """Return the step under which Lightning's loggers record metrics."""
+    return int(trainer.fit_loop.epoch_loop._batches_that_stepped)
 
 
 class Warmup(Scheduled):

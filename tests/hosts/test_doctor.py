@@ -4,15 +4,22 @@ from __future__ import annotations
 
 import os
 import re
+import runpy
 import shlex
+import sys
 from collections.abc import Mapping
 
 import pytest
 
-from collectives._cli.doctor import run_doctor
 from tests.support.hosts import MASTER_PORT, Cluster, Job
 
 pytestmark = pytest.mark.hosts
+
+
+def run_doctor(seconds: float) -> None:
+    """Run ``python -m collectives doctor`` in this rank's process."""
+    sys.argv = ["collectives", "doctor", f"--timeout={seconds}"]
+    runpy.run_module("collectives", run_name="__main__")
 
 
 def run(cluster: Cluster, env: Mapping[str, str] | None = None, seconds: float = 10) -> Job:

@@ -12,11 +12,11 @@ from torch.testing import assert_close
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Graph, Ring
-from collectives._utils.memory import CHANNELS_LAST
 from collectives.testing import simulate
 from tests.support import accelerator
 from tests.support.transports import TRANSPORTS, use_transport
 
+CHANNELS_LAST = {4: torch.channels_last, 5: torch.channels_last_3d}
 SHAPES = {"inline": (2, 3, 4, 5), "video": (1, 3, 2, 4, 5), "message": (2, 3, 128, 100)}
 CALLS: dict[str, Callable[[Exchange, Tensor], Any]] = {
     "shift": lambda e, x: e.shift(x),

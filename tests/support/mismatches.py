@@ -33,7 +33,7 @@ from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Mesh, Pending, Ring, Schedule, compat, functional, nn
 from collectives.errors import CollectivesError
 from collectives.testing import simulate
-from collectives.topology.mesh import Cartesian
+from collectives.topology import Cartesian
 
 Arguments = dict[str, Any]
 

@@ -27,7 +27,6 @@ from collectives import (
     independent_replicas,
     rank_local,
 )
-from collectives._operations.pytrees.flatten import is_shard_key, without_shard_entries
 from tests.support.docs import ROOT
 from tests.support.lightning_runners import make_runtime
 
@@ -61,10 +60,15 @@ def adam(parameters: Any, **options: Any) -> torch.optim.Adam:
     return torch.optim.Adam(parameters, lr=0.05, eps=0.1, **options)
 
 
+def is_shard_key(key: object) -> bool:
+    """Return whether a state dict's key only records which shard the state dict contains."""
+    return isinstance(key, str) and "_rank_local_shard_" in key
+
+
 def assert_same(actual: Any, expected: Any) -> None:
     """Compare values. Only a shard's state dict has a shard entry, so a reference may lack it."""
     if isinstance(expected, dict) and not any(map(is_shard_key, expected)):
-        actual = without_shard_entries(actual)
+        actual = {key: value for key, value in actual.items() if not is_shard_key(key)}
     torch.testing.assert_close(actual, expected, atol=1e-12, rtol=0, check_device=False)
 
 

@@ -13,11 +13,11 @@ import numpy as np
 import pytest
 import torch
 from torch import Tensor
+from torch.utils import _pytree as pytree
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Received, Ring
 from collectives._operations.pytrees.flatten import flatten
-from collectives._utils.torch_internals import pytree
 from collectives.errors import ArgumentError, ExchangeMismatch
 from collectives.testing import simulate
 

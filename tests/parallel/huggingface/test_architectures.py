@@ -18,7 +18,6 @@ from collectives.parallel import (
     context_parallel,
     to_local,
 )
-from collectives.parallel.conversion import find_conversions
 from collectives.parallel.huggingface.allowlist import is_allowlisted
 from collectives.testing import simulate
 from tests.support import accelerator
@@ -59,7 +58,6 @@ def test_architecture_behaves_as_documented(model_type: str, result: str) -> Non
         # It does not scale its attention scores, which amplifies rounding errors in float32.
         model = small_model(model_type, initializer_range=0.02).double()
     model.train(model_type != "phimoe")  # In training mode, its router is random.
-    assert is_allowlisted(model)  # Otherwise its layers would take the slower path.
     if result == "sharded tensors":
         with gather_debug_mode("warn", 2048), pytest.warns(GatherWarning):
             assert sharding_error(model, BATCHES) < 1e-5
@@ -103,9 +101,10 @@ def test_one_and_five_ranks_and_bf16(name: str) -> None:
 @rejects_gathers
 def test_memory_and_computation_are_divided(name: str) -> None:
     original, (batch,) = model_and_batches(name, [make_batch("plain", 256, batch_size=1)])
-    model = context_parallel(deepcopy(original), Exchange(Ring, RawDDPAdapter()))
+    exchange = Exchange(Ring, RawDDPAdapter())
+    model = context_parallel(deepcopy(original), exchange)
     (loss, gradient), expected = (loss_and_gradient(m, batch) for m in (model, original))
-    mean = find_conversions(model)[0].exchange.all_reduce(gradient) / 2
+    mean = exchange.all_reduce(gradient) / 2
     torch.testing.assert_close((loss, mean), expected, rtol=1e-4, atol=1e-5)
     assert saved_bytes(model, batch) < 0.6 * saved_bytes(original, batch)
 
@@ -187,3 +186,9 @@ def test_on_an_accelerator(name: str) -> None:
     loss, gradient = loss_and_gradient(model, {key: x.to(device) for key, x in batch.items()})
     torch.testing.assert_close(loss.cpu(), expected_loss)
     assert relative_error(exchange.all_reduce(gradient).cpu() / 3, expected) < 1e-4
+
+
+@pytest.mark.sample("mistral")
+@pytest.mark.parametrize(("model_type", "_result"), architecture_cases())
+def test_documented_architecture_is_allowlisted(model_type: str, _result: str) -> None:
+    assert is_allowlisted(small_model(model_type))  # Otherwise its layers take the slower path.
