@@ -18,10 +18,8 @@ from torch.utils.data import DataLoader
 from adapters.lightning import LightningAdapter
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Mesh, Ring, functional, gather_samples
-from collectives._operations import host_values
 from collectives.nn import ClipLoss, ring_attention, scan_states
 from tests.support import accelerator, cuda_emulator
-from tests.support.simulated_nccl import sent_envelopes
 
 pytestmark = pytest.mark.emulator
 
@@ -255,30 +253,6 @@ def test_messages_along_an_axis_are_sent_on_its_communicator() -> None:
     _ = mesh.permute(x.detach(), [(rank, (rank + 1) % 8) for rank in range(8)])
     assert cuda_emulator.communicators()[1].send_peers == 1
     assert cuda_emulator.communicators()[2] == of_axis
-
-
-# ---- a whole job ---------------------------------------------------------------------------------
-
-
-@accelerator.ranks(6, timeout=240)
-def test_gather_samples_needs_a_logarithmic_number_of_host_peers(
-    rank: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(host_values, "MAX_ONE_ROUND_RANKS", 1)  # As in a larger group.
-    ring = Exchange(Ring, RawDDPAdapter())
-
-    def step(ids: Tensor) -> dict[str, Any]:
-        on_gpu = ids.to(ring.device)
-        return {"cpu": ids, "gpu": on_gpu, "records": [{"x": x} for x in on_gpu]}
-
-    batches = [torch.tensor([i, 0][: i % 3], dtype=torch.int64) for i in range(6)]
-    own = batches[rank]
-    for dst in (None, 1):
-        for ids in (own, list(map(str, own.tolist()))):
-            result = gather_samples([step(own)], ring, ids=ids, dst=dst)
-            expected = step(torch.cat(batches).unique()) if dst in (None, rank) else None
-            torch.testing.assert_close(result, expected)
-    assert len(sent_envelopes(ring)) == 3
 
 
 class Contrastive(lightning.LightningModule):

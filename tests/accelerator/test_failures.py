@@ -8,8 +8,6 @@ import signal
 import threading
 import time
 from collections.abc import Callable
-from functools import partial
-from pathlib import Path
 from unittest import mock
 
 import pytest
@@ -19,7 +17,6 @@ from torch import Tensor
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring
-from collectives._network.transports import device, host
 from collectives.errors import ExchangeError, ExchangeMismatch, ExchangeTimeout, PeerLost
 from tests.support import accelerator, cuda_emulator
 
@@ -44,25 +41,6 @@ def check_default_group_works() -> None:
     total = torch.ones(1, device=accelerator.device())
     dist.all_reduce(total)
     assert total.item() == dist.get_world_size()
-
-
-@pytest.mark.slow
-@accelerator.ranks(3)
-def test_cycle_through_a_stream_of_a_rank_that_is_not_connected(
-    rank: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Rank 1 holds back the payload of rank 0, for which rank 2 waits without a connection."""
-    monkeypatch.setenv("COLLECTIVES_STALL", "0.3")
-    monkeypatch.setattr(host, "MAX_FULL_MESH_SIZE", 1)
-    exchange = Exchange(Ring, RawDDPAdapter(), timeout=30)
-    pairs = [(1, 0), (2, 1)]
-    exchange.permute(data(), pairs).sum().item()
-    if rank == 0:
-        exchange.permute(data(), pairs).sum().item()
-    else:
-        with pytest.raises(ExchangeMismatch, match="are waiting for each other"):
-            _ = exchange.permute(data(), pairs if rank == 1 else [(0, 2)])
-    dist.barrier()
 
 
 def skip_backward(a: Exchange, _: Exchange, deviate: bool) -> None:
@@ -172,41 +150,6 @@ def test_abort_keeps_returned_results_valid(rank: int, monkeypatch: pytest.Monke
         ring.shift(data())
 
 
-@accelerator.ranks(3)
-def test_failed_rank_delivers_its_last_payload_before_it_exits(
-    rank: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Rank 1 agrees with rank 0 and fails because of rank 2. Rank 0 posts only as rank 1 exits."""
-    chain, post = Exchange(Ring(3, periodic=False), RawDDPAdapter()), dist.batch_isend_irecv
-    chain.shift(data()).tolist()
-    dist.barrier()
-    matched, exiting = tmp_path / "matched", tmp_path / "exiting"
-
-    def wait_for(flag: Path) -> None:
-        while not flag.exists():
-            time.sleep(0.01)
-
-    def post_late(batch: list[dist.P2POp]) -> list[dist.Work]:
-        matched.touch()
-        wait_for(exiting)
-        return post(batch)
-
-    if rank == 0:
-        monkeypatch.setattr(dist, "batch_isend_irecv", post_late)
-        chain.shift(data()).tolist()
-    elif rank == 1:
-        with pytest.raises(PeerLost, match="the disk is full"):
-            chain.shift(data())
-        monkeypatch.setattr(device, "_EXIT_TIMEOUT", 60)
-        monkeypatch.setattr(device, "time", mock.Mock(wraps=time, sleep=lambda _: exiting.touch()))
-        chain._endpoint.communicator.release("exited", at_exit=True)
-        assert exiting.exists()
-    else:
-        wait_for(matched)
-        chain.abort("the disk is full")
-    check_default_group_works()
-
-
 @pytest.mark.parametrize(
     "details",
     [" \nNCCL Last Error: ", ", NCCL version 2.29.7\nncclSystemError: ...\nLast error:\n"],
@@ -249,46 +192,6 @@ def test_skipping_batches_cannot_hide_a_failed_exchange(rank: int, full_ranks: l
         train()
     assert finished == [0]
     assert "out of memory" in str(caught.value.__cause__)
-
-
-# The first use of each of these functions blocks the host until NCCL has connected to the peers.
-CONNECTING_CALLS: dict[str, Callable[..., Tensor]] = {
-    "new_private_group": Exchange.shift,
-    "batch_isend_irecv": Exchange.shift,
-    "all_to_all_single": partial(Exchange.all_to_all, shapes="same"),
-}
-
-
-@pytest.mark.sample(1)
-@pytest.mark.reports("unmatched")
-@pytest.mark.parametrize("fate", ["dies", "freezes"])
-@pytest.mark.parametrize("function", CONNECTING_CALLS)
-@accelerator.ranks(2, 3, 5)
-def test_peer_stops_before_nccl_has_connected(
-    rank: int, world_size: int, function: str, fate: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    ring, x = Exchange(Ring, RawDDPAdapter()), data(world_size)
-    module = device if function == "new_private_group" else dist
-    if module is dist:
-        ring.all_reduce(x).tolist()
-    dist.barrier()
-    if rank == 1:
-        stop = partial(os._exit, 0) if fate == "dies" else threading.Event().wait
-        monkeypatch.setattr(module, function, lambda *_, **__: stop())
-
-    def train(timeout: float) -> None:
-        timed = Exchange(Ring, RawDDPAdapter(), timeout=timeout)
-        for _ in range(world_size):  # Distant ranks post their first payload without rank 1.
-            CONNECTING_CALLS[function](timed, x)
-
-    start = time.monotonic()
-    if fate == "dies":
-        with pytest.raises(PeerLost, match="rank 1 exited before NCCL finished connecting"):
-            train(timeout=60)
-    else:
-        with pytest.raises((ExchangeTimeout, PeerLost), match=r"did not connect|no response"):
-            train(timeout=4)
-    assert time.monotonic() - start < 15
 
 
 @pytest.mark.slow

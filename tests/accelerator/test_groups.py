@@ -2,10 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import time
-import weakref
-from datetime import timedelta
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -18,9 +14,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, TensorDataset
 
 from adapters.raw_ddp import RawDDPAdapter
-from collectives import Exchange, Mesh, Ring
-from collectives._utils.torch_internals import default_store, process_groups
-from collectives._utils.torch_internals.private_groups import user_and_private_groups
+from collectives import Exchange, Ring
 from collectives.errors import ExchangeError
 from tests.support import accelerator, cuda_emulator
 
@@ -88,33 +82,6 @@ def test_exchanges_on_two_devices_share_a_group(cpu_first: bool) -> None:
         check_ring(adapter, [0, 1])
 
 
-@pytest.mark.parametrize("subgroup", [False, True])
-@accelerator.ranks(2)
-def test_private_group_ends_with_a_retry_or_with_its_parent(
-    subgroup: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The Lightning adapter releases the communicator after every failed ``fit``."""
-    group = dist.new_group() if subgroup else None
-    groups_of_user = len(process_groups())
-    shut_down = []
-    shutdown = dist.ProcessGroup.shutdown
-
-    def record_shutdown(self: dist.ProcessGroup) -> None:
-        if self.group_desc == "torch-collectives":
-            shut_down.append(weakref.ref(self))
-        shutdown(self)
-
-    monkeypatch.setattr(dist.ProcessGroup, "shutdown", record_shutdown)
-    for retries in range(3):
-        check_ring(RawDDPAdapter(group), [0, 1])
-        assert len(shut_down) == retries
-        dist.barrier()
-        Exchange(Ring, RawDDPAdapter(group))._endpoint.communicator.release("was pruned")
-    assert len(process_groups()) == groups_of_user
-    dist.destroy_process_group(group)
-    assert [reference() for reference in shut_down] == [None] * 3
-
-
 @accelerator.ranks(3)
 def test_gradients_are_never_mixed_up_with_ddp_buckets_on_a_subgroup(rank: int) -> None:
     """DDP reduces its bucket before the backward exchange on rank 1, and after it on rank 0.
@@ -167,129 +134,6 @@ def test_later_groups_work_if_only_one_row_has_exchanged(rank: int, eager: bool)
         count = torch.ones(1, device=accelerator.device())
         dist.all_reduce(count, group=group)
         assert count.item() == group.size()
-
-
-# ---- private groups follow their parent ----------------------------------------------------------
-
-
-def backend_of(group: Any) -> Any:
-    return group._get_backend(accelerator.device())
-
-
-def private_options() -> list[Any]:
-    """Return the options of the private groups, in order of creation."""
-    return [backend_of(x).options for x in user_and_private_groups() if x not in process_groups()]
-
-
-def set_timeout(seconds: float) -> None:
-    group: Any = dist.group.WORLD
-    group.set_timeout(timedelta(seconds=seconds))
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("longer", ["group", "exchange", "plain torch"])
-@accelerator.ranks(3)
-def test_pause_within_a_longer_timeout_fails_no_rank(rank: int, longer: str) -> None:
-    """Rank 1 posts nothing until rank 2 arrives, so the message of rank 0 waits in NCCL."""
-    x = torch.full((1,), float(rank), device=accelerator.device())
-
-    def pass_on(timeout: float | None) -> float:
-        if longer != "plain torch":
-            ring = Exchange(Ring, RawDDPAdapter(), timeout=timeout)
-            return ring.permute(x, [(0, 1), (1, 2)], shapes="same").item()
-        y = torch.zeros_like(x)
-        operations = [dist.P2POp(dist.isend, x, rank + 1)] if rank < 2 else []
-        operations += [dist.P2POp(dist.irecv, y, rank - 1)] if rank > 0 else []
-        for work in dist.batch_isend_irecv(operations):
-            work.wait()
-        return y.item()
-
-    dist.barrier()
-    set_timeout(5)
-    pass_on(None)
-    if longer != "exchange":
-        set_timeout(60)
-    if rank == 2:
-        time.sleep(8)
-    assert pass_on(60 if longer == "exchange" else None) == max(rank - 1, 0)
-    # The watchdog notes a timeout at once, but may take a minute to end the process.
-    for group in user_and_private_groups():
-        assert backend_of(group).get_error().name == "SUCCESS"
-
-
-@accelerator.ranks(4)
-def test_private_groups_have_the_timeout_of_the_latest_exchange() -> None:
-    def timeouts_after(axis: int, **settings: Any) -> list[float]:
-        mesh = Exchange(Mesh((2, 2)), RawDDPAdapter(), **settings)
-        mesh.all_reduce(torch.ones(1, device=mesh.device), axis=axis)
-        return [options._timeout.total_seconds() for options in private_options()]
-
-    assert timeouts_after(0) == [60, 60]
-    set_timeout(90)
-    assert timeouts_after(1) == [90, 90, 90]
-    # Without envelopes, only NCCL can enforce a timeout that is shorter than the group's.
-    assert timeouts_after(0, timeout=30, verify=False) == [30, 30, 30]
-    assert timeouts_after(0, timeout=30) == [90, 90, 90]
-    assert timeouts_after(0, timeout=120) == [120, 120, 120]
-
-
-@pytest.mark.parametrize("is_split", [False, True])
-@accelerator.ranks(4)
-def test_private_groups_inherit_the_options_of_their_parent(is_split: bool) -> None:
-    given: Any = dist.ProcessGroupNCCL.Options(is_high_priority_stream=True)
-    given.config.max_ctas = 4
-    given.config.net_name = "Socket"
-    given.config.comm_name = "parent"
-    given._timeout = timeout = timedelta(seconds=60)
-    if is_split:
-        group = dist.split_group(split_ranks=[[0, 1, 2, 3]], timeout=timeout, pg_options=given)
-    else:
-        group = dist.new_group(timeout=timeout, pg_options=given)
-    mesh = Exchange(Mesh((2, 2)), RawDDPAdapter(group))
-    assert mesh.all_reduce(torch.ones(1, device=mesh.device), axis=0).item() == 2
-
-    parent = backend_of(group).options
-    of_all_ranks, of_axis = private_options()
-    for options in (parent, of_all_ranks, of_axis):
-        assert options.is_high_priority_stream
-        assert (options.config.max_ctas, options.config.net_name) == (4, "Socket")
-    for options in (of_all_ranks, of_axis):
-        assert options.split_from is None
-        assert options.group_name != parent.group_name
-        assert options.config.comm_name != parent.config.comm_name
-    assert parent.global_ranks_in_group == [0, 1, 2, 3]
-    dist.destroy_process_group(group)
-
-
-@pytest.mark.slow
-@pytest.mark.reports("unmatched")
-@pytest.mark.parametrize("subgroup", [False, True])
-@accelerator.ranks(4, timeout=60)
-def test_abort_returns_although_a_peer_has_died(rank: int, subgroup: bool) -> None:
-    """Our groups have to be aborted too, because shutting them down would wait for rank 3.
-
-    Only PyTorch's own collective is in flight. If one of our exchanges were, NCCL would make the
-    abort wait for it (see docs/gpus.md#known-risks).
-    """
-    group = dist.new_group() if subgroup else None
-    mesh = Exchange(Mesh((2, 2)), RawDDPAdapter(group), verify=False)
-    x = torch.ones(1, device=mesh.device)
-    _ = mesh.permute(x, [(0, 1), (1, 0), (2, 3), (3, 2)])
-    _ = mesh.all_reduce(x, axis=0)
-    dist.all_reduce(x, group=group)
-    torch.cuda.synchronize()
-    store = default_store()
-    if rank == 3:
-        store.wait([f"posted by {other}" for other in range(3)])
-        os._exit(0)
-
-    dist.all_reduce(x, group=group)
-    store.set(f"posted by {rank}", "")
-    time.sleep(1)
-    started = time.monotonic()
-    dist.distributed_c10d._abort_process_group(group)
-    torch.cuda.synchronize()
-    assert time.monotonic() - started < 10
 
 
 @pytest.mark.parametrize(("backend", "warm_ups"), [("nccl", 0), ("nccl2", 1)])

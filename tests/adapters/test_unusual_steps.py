@@ -2,80 +2,33 @@
 
 from __future__ import annotations
 
-import os
 import sys
 import weakref
-from collections.abc import Callable, Iterator
-from functools import partial
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
-from unittest import mock
 
 import pytest
 import torch
-from lightning.pytorch import LightningModule
 from lightning.pytorch.callbacks import LambdaCallback
 from lightning.pytorch.strategies import DDPStrategy
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
-from adapters._lightning import ddp_guard
-from adapters.lightning import LightningAdapter
-from collectives import Exchange, Mesh, Ring
-from collectives._network import status_probe
 from tests.support import accelerator
-from tests.support.docs import ROOT, advice_for, blocks
-from tests.support.lightning_runners import make_runtime
+from tests.support.docs import ROOT, blocks
 from tests.support.rank_local_jobs import assert_same, batches, linear, loader
+from tests.support.unusual_steps import (
+    FineTuner,
+    Model,
+    keep_loss,
+    make_model,
+    make_trainer,
+    save_untrained,
+    sgd,
+)
 
 pytestmark = pytest.mark.filterwarnings("ignore:::lightning")
-
-make_trainer: Callable[..., Any] = partial(make_runtime, "Trainer", max_epochs=1)
-
-
-def sgd(module: nn.Module) -> torch.optim.Optimizer:
-    """Return an optimizer that moves the weights if a gradient is zero instead of ``None``."""
-    return torch.optim.SGD(module.parameters(), lr=0.1, momentum=0.5, weight_decay=0.1)
-
-
-class Encoder(nn.Module):
-    """Returns a loss that ignores the received tensor on rank 0."""
-
-    def __init__(self, exchange: Exchange) -> None:
-        super().__init__()
-        self.layer = linear(0)
-        self.ring = exchange
-
-    def forward(self, x: Tensor) -> Tensor:
-        y = torch.tanh(self.layer(x))
-        received = self.ring.shift(y)
-        return (y * received if self.ring.rank else y).mean()
-
-
-class Model(LightningModule):
-    def __init__(self) -> None:
-        super().__init__()
-        self.ring = Exchange(Ring, LightningAdapter(self), timeout=20)
-        self.encoder = Encoder(self.ring)
-
-    def training_step(self, x: Tensor) -> Any:
-        return self.encoder(x)
-
-    def compute_loss(self, x: Tensor) -> Any:
-        return self.encoder(x)
-
-    def compute_losses(self, x: Tensor) -> tuple[Tensor, Tensor]:
-        loss = self.encoder(x)
-        return 2 * loss, 3 * loss
-
-    def configure_optimizers(self) -> Any:
-        return sgd(self)
-
-
-def make_model(*, manual: bool = False, **members: Any) -> Any:
-    model = type("Model", (Model,), members)()
-    model.automatic_optimization = not manual
-    return model
 
 
 def mean_loss(layer: nn.Module, index: int) -> Tensor:
@@ -165,23 +118,6 @@ def test_no_grad_loss_on_an_accelerator(rank: int) -> None:
         check_no_grad_loss(case, rank, 3, accelerator="gpu")
 
 
-@pytest.mark.sample("ranks=2-shift")
-@pytest.mark.ranks(2, timeout=100)
-@pytest.mark.parametrize("operation", ["shift", "broadcast"])
-def test_ranks_that_only_send_or_only_receive_are_not_idle(operation: str, rank: int) -> None:
-    """An idle rank asks the store, and synchronizes with its device."""
-
-    def training_step(self: Any, x: Tensor) -> Any:
-        y = self.encoder.layer(x)
-        received = line.shift(y) if operation == "shift" else line.broadcast(y, 0)
-        return received.sum() if rank else torch.zeros((), requires_grad=True)
-
-    model = make_model(training_step=training_step)
-    line = Exchange(Mesh((2,), periodic=False), LightningAdapter(model))
-    with mock.patch.object(ddp_guard, "run_store", side_effect=AssertionError):
-        make_trainer().fit(model, loader(rank))
-
-
 # ---- the end of a batch or a run -----------------------------------------------------------------
 
 
@@ -259,78 +195,11 @@ def test_uneven_validation_streams_may_end_inside_a_step(rank: int) -> None:
     assert_same(model.state_dict(), expected.state_dict())
 
 
-# ---- losses that the adapter cannot join ---------------------------------------------------------
-
-
-class FineTuner(LightningModule):
-    def __init__(self, path: Path, *, has_adapter: bool) -> None:
-        super().__init__()
-        self.encoder = Model.load_from_checkpoint(path).encoder
-        if has_adapter:
-            self.adapter = LightningAdapter(self)
-
-    training_step = Model.training_step
-    configure_optimizers = Model.configure_optimizers
-
-
-def save_untrained(folder: Path) -> Path:
-    trainer = make_trainer()
-    trainer.strategy.connect(Model())
-    trainer.save_checkpoint(folder / "model.ckpt")
-    return folder / "model.ckpt"
-
-
-def share_exchange(self: Any, x: Tensor) -> None:
-    first, second = self.compute_losses(x)
-    self.manual_backward(first, retain_graph=True)
-    self.manual_backward(second)
-
-
-def keep_loss(self: Any, x: Tensor, batch_idx: int) -> None:
-    if batch_idx % 2 == 0:
-        self.kept = self.compute_loss(x)
-    else:
-        self.manual_backward(self.kept)
-
-
 def step_of_guide(containing: str) -> Any:
     (code,) = [code for _, code in blocks("docs/gradients.md") if containing in code]
     namespace: dict[str, Any] = {"torch": torch}
     exec(code, namespace)
     return namespace["training_step"]
-
-
-ADVICE = {
-    "fine-tuning": "Create LightningAdapter(self) in the outermost LightningModule",
-    "shared exchange": "A step has multiple backward passes",
-    "kept loss": "A step has multiple backward passes",
-}
-
-
-@pytest.mark.slow
-@pytest.mark.ranks(2, timeout=60)
-@pytest.mark.parametrize("case", ADVICE)
-def test_waiting_rank_names_the_missing_join(
-    case: str, rank: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Rank 0 waits in DDP until rank 1, which waits for a gradient, warns and exits."""
-
-    def save_and_exit(text: str, *arguments: object) -> None:
-        if rank == 1 and "backward" in text % arguments:
-            (tmp_path / "warning").write_text(text % arguments)
-            os._exit(0)
-
-    monkeypatch.setattr(status_probe, "WARN_AFTER", 2.0)
-    monkeypatch.setattr(status_probe._log, "warning", save_and_exit)
-    if case == "fine-tuning":
-        model = FineTuner(save_untrained(tmp_path), has_adapter=False)
-    else:
-        model = make_model(
-            manual=True, training_step=keep_loss if case == "kept loss" else share_exchange
-        )
-    with pytest.raises(RuntimeError):
-        make_trainer().fit(model, loader(rank))
-    assert ADVICE[case] in advice_for((tmp_path / "warning").read_text())
 
 
 @pytest.mark.slow

@@ -12,31 +12,20 @@ from torch import Tensor
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Ring, gather_samples
-from collectives._operations.pytrees.discovery import encode_values
 from collectives.errors import ArgumentError
 from collectives.testing import simulate
 from tests.support.docs import ROOT
 from tests.support.operations import OPERATIONS
+from tests.support.size_limits import (
+    MAX_DEPTH,
+    MAX_DIMS,
+    MAX_GRADIENTS,
+    MAX_MESSAGE_BYTES,
+    MOVES,
+    Call,
+    on_three_ranks,
+)
 
-Call = Callable[[Exchange, Any], Any]
-
-# The limits in docs/limits.md.
-MAX_DIMS = 63
-MAX_DEPTH = 100
-MAX_GRADIENTS = 16_258
-MAX_MESSAGE_BYTES = 40 << 20
-
-MOVES: dict[str, Call] = {
-    "shift": lambda e, x: e.shift(x),
-    "shift, discovering": lambda e, x: e.shift(x, shapes="discover"),
-    "async shift": lambda e, x: e.shift(x, async_op=True).wait(),
-    "exchange": lambda e, x: e.exchange(to_left=x, to_right=x).from_left,
-    "permute": lambda e, x: e.permute(x, [(0, 1), (1, 2), (2, 0)]),
-    "ring_pass": lambda e, x: list(e.ring_pass(x))[-1][1],
-    "neighbor_all_gather": lambda e, x: e.neighbor_all_gather(x)[0],
-    "neighbor_all_to_all": lambda e, x: e.neighbor_all_to_all([x, x])[0],
-    "broadcast": lambda e, x: e.broadcast(x, 0),
-}
 CALLS: dict[str, Call] = {
     **MOVES,
     "neighbor_all_reduce": lambda e, x: e.neighbor_all_reduce(x),
@@ -70,10 +59,6 @@ def cycle(kind: type) -> Any:
     fields: dict[str, Any] = {}
     fields.update(a=fields, b=fields)
     return fields
-
-
-def on_three_ranks(call: Call, argument: Any) -> list[Any]:
-    return simulate(3, lambda adapter: call(Exchange(Ring, adapter), argument))
 
 
 def assert_rejected(call: Call, argument: Any, match: str) -> None:
@@ -252,13 +237,6 @@ def test_too_many_bytes_of_values_after_gathering_the_sizes(name: str) -> None:
         return ring.all_reduce(1)
 
     assert simulate(3, program) == [3, 3, 3]
-
-
-@pytest.mark.slow
-def test_values_at_the_limit() -> None:
-    overhead = len(encode_values(["x" * 2**20])) - 2**20
-    text = "x" * (MAX_MESSAGE_BYTES - overhead)
-    assert on_three_ranks(MOVES["shift"], text) == [text] * 3
 
 
 @pytest.mark.slow

@@ -6,20 +6,14 @@ import copy
 import itertools
 import pickle
 import tracemalloc
-from collections import Counter
 from typing import Any
 
-import numpy as np
 import pytest
 import torch
 from lightning.fabric import Fabric
-from lightning.pytorch import LightningModule
-from torch import Tensor
 from torch.utils.data import ChainDataset, DataLoader
 
-from adapters._lightning.trainer_state import is_plain_loader
 from adapters.fabric import FabricAdapter, RankLocalStrategy
-from adapters.lightning import LightningAdapter
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import (
     Adapter,
@@ -31,11 +25,10 @@ from collectives import (
     global_batch_sampler,
     rank_local,
 )
-from collectives._data.permutation import Permutation
 from collectives.errors import ArgumentError, CheckpointError, ExchangeMismatch
 from collectives.nn import ClipLoss
-from collectives.parallel.distribute import _replica_of
 from collectives.testing import simulate
+from tests.support.batch_samplers import Recorder, batches_in, join, make_sampler
 from tests.support.docs import advises
 from tests.support.lightning_runners import make_runtime
 
@@ -44,57 +37,9 @@ StatefulDataLoader = pytest.importorskip("torchdata.stateful_dataloader").Statef
 pytestmark = pytest.mark.filterwarnings("ignore:'set_vital' is deprecated")  # torchdata calls it.
 
 
-def make_sampler(length: int = 11, exchange: Exchange | None = None, **options: Any) -> Any:
-    exchange = exchange or Exchange(Ring, RawDDPAdapter(alone=True))
-    options = {"batch_size": 4, "replicate": (), **options}
-    return global_batch_sampler(range(length), exchange, **options)
-
-
 def make_loader(length: int = 11, exchange: Exchange | None = None, **options: Any) -> Any:
     sampler = make_sampler(length, exchange, **options)
     return StatefulDataLoader(range(length), batch_sampler=sampler, collate_fn=list)
-
-
-def batches_in(epoch: int, **options: Any) -> list[list[int]]:
-    sampler = make_sampler(**options)
-    sampler.set_epoch(epoch)
-    return list(sampler)
-
-
-def join(batches_by_rank: Any) -> list[list[int]]:
-    return [list(itertools.chain(*step)) for step in zip(*batches_by_rank, strict=True)]
-
-
-# ---- the order -----------------------------------------------------------------------------------
-
-
-@pytest.mark.parametrize("length", [1, 2, 3, 7, 64, 65, 1000, 2**17 + 1])
-def test_permutation_has_every_index_once(length: int) -> None:
-    indices = Permutation(length, seed=0, epoch=0)[np.arange(length)]
-    assert np.array_equal(np.sort(indices), np.arange(length))
-
-
-def test_order_never_changes() -> None:
-    """Checkpoints only store a position in this order."""
-    assert list(make_sampler()) == [[3, 2, 6, 7], [8, 4, 5, 9], [1, 0, 10]]
-    assert Permutation(10**10 + 1, seed=-5, epoch=3)[np.array([0, 10**10])].tolist() == [
-        8086776170,
-        1537996908,
-    ]
-
-
-def test_all_orders_of_a_tiny_dataset_are_equally_likely() -> None:
-    orders = Counter(tuple(Permutation(4, 0, epoch)[np.arange(4)]) for epoch in range(2400))
-    assert len(orders) == 24
-    assert sum((count - 100) ** 2 / 100 for count in orders.values()) < 50  # p = 0.001
-
-
-def test_neighbors_end_up_far_apart() -> None:
-    """A dataset that's sorted by class must give well-mixed batches."""
-    indices = Permutation(10**6, 0, 0)[np.arange(10**5)]
-    for labels in (indices // 10**5, indices % 10):
-        pairs = np.bincount(10 * labels[:-1] + labels[1:], minlength=100)
-        assert ((pairs - 1000) ** 2 / 1000).sum() < 150  # p = 0.001
 
 
 def test_huge_dataset_needs_little_memory() -> None:
@@ -107,33 +52,6 @@ def test_huge_dataset_needs_little_memory() -> None:
     assert peak < 20e6
 
 
-# ---- batches -------------------------------------------------------------------------------------
-
-
-@pytest.mark.parametrize("options", [{}, {"drop_last": True}, {"shuffle": False}], ids=str)
-@pytest.mark.parametrize(("length", "batch_size"), [(0, 4), (3, 4), (12, 4), (13, 6), (40_001, 7)])
-def test_global_batches_match_a_single_process(
-    length: int, batch_size: int, options: dict[str, Any]
-) -> None:
-    def program(adapter: Adapter) -> list[list[int]]:
-        ring = Exchange(Ring, adapter)
-        sampler = make_sampler(length, ring, batch_size=batch_size, allow_empty=True, **options)
-        batches = list(sampler)
-        assert len(batches) == len(sampler)
-        return batches
-
-    order = np.arange(length)
-    if options.get("shuffle", True):
-        order = Permutation(length, 0, 0)[order]
-    drop_last = options.get("drop_last", False)
-    expected = list(torch.utils.data.BatchSampler(order.tolist(), batch_size, drop_last))
-    for size in (1, 2, 3, 5):
-        by_rank = simulate(size, program)
-        assert join(by_rank) == expected
-        for step in zip(*by_rank, strict=True):
-            assert max(map(len, step)) - min(map(len, step)) <= 1
-
-
 def test_perfect_retriever_scores_zero_on_seven_samples() -> None:
     def program(adapter: Adapter) -> float:
         (batch,) = make_sampler(7, Exchange(Ring, adapter), batch_size=9)
@@ -141,19 +59,6 @@ def test_perfect_retriever_scores_zero_on_seven_samples() -> None:
         return float(ClipLoss()(features, features, 100.0))
 
     assert simulate(3, program) == pytest.approx([0] * 3)
-
-
-def test_replicated_axis() -> None:
-    def program(adapter: Adapter) -> Any:
-        exchange = Exchange(Mesh((3, 2), axes=("data", "tile")), adapter)
-        sampler = make_sampler(exchange=exchange, replicate="tile")
-        assert (sampler.rank, sampler.num_replicas) == (exchange.rank // 2, 3)
-        assert _replica_of(sampler, exchange.rank) == sampler.rank
-        return list(sampler)
-
-    by_rank = simulate(6, program)
-    assert by_rank[0::2] == by_rank[1::2]
-    assert join(by_rank[0::2]) == list(make_sampler())
 
 
 @pytest.mark.parametrize(("length", "batch_size", "smallest"), [(10, 4, 2), (8, 2, 2), (1, 4, 1)])
@@ -396,56 +301,6 @@ def test_gather_samples(mesh: Any, shuffle: bool) -> None:
                 gather_samples(list(loader), exchange, loader=loader)
 
     simulate(4, program)
-
-
-class Recorder(LightningModule):
-    def __init__(self) -> None:
-        super().__init__()
-        self.weight = torch.nn.Parameter(torch.ones(()))
-        self.ring = Exchange(Ring, LightningAdapter(self))
-        self.batches: list[list[int]] = []
-
-    def training_step(self, batch: Tensor) -> Tensor:
-        self.batches.append(self.ring.all_gather(batch).tolist())
-        return self.weight.square()
-
-    def on_validation_epoch_start(self) -> None:
-        self.outputs: list[Tensor] = []
-
-    def validation_step(self, batch: Tensor) -> None:
-        self.outputs.append(batch)
-
-    def on_validation_epoch_end(self) -> None:
-        ids = gather_samples(self.outputs, self.ring, loader=self.trainer.val_dataloaders)
-        assert ids.tolist() == list(range(11))
-
-    def predict_step(self, batch: Tensor) -> Tensor:
-        return batch
-
-    def configure_optimizers(self) -> Any:
-        return torch.optim.SGD(self.parameters(), lr=0.1)
-
-
-@pytest.mark.filterwarnings("ignore::UserWarning")  # Lightning advises on workers.
-@pytest.mark.sample("ranks=3")
-@pytest.mark.ranks(1, 3)
-def test_trainer_keeps_the_sampler() -> None:
-    module = Recorder()
-    data: Any = range(11)
-
-    def make(**options: Any) -> Any:
-        return DataLoader(data, batch_sampler=make_sampler(11, module.ring, **options))
-
-    trainer = make_runtime("Trainer", use_distributed_sampler=True)
-    loader = make()
-    loader.batch_sampler.set_epoch(0)  # The Trainer's epoch takes precedence.
-    trainer.fit(module, loader, make())
-    assert module.batches == batches_in(0) + batches_in(1)
-    assert is_plain_loader(trainer.train_dataloader)
-
-    outputs = trainer.predict(module, make(drop_last=True))  # Prediction overrides drop_last.
-    ids = gather_samples(outputs, module.ring, loader=trainer.predict_dataloaders)
-    assert ids.tolist() == list(data)
 
 
 @pytest.mark.slow

@@ -37,9 +37,6 @@ from collectives import (
     even_steps,
     gather_samples,
 )
-from collectives._data.loader_indices import unwrap_lightning_data
-from collectives._data.packing import pack
-from collectives._operations.host_values import MAX_MESSAGE_BYTES
 from collectives.errors import ArgumentError
 from collectives.parallel import full_tensor, shard
 from collectives.testing import simulate
@@ -185,12 +182,6 @@ def test_records_of_different_layouts_keep_their_order_and_their_own_memory() ->
         assert all(row["x"].untyped_storage().nbytes() == row["x"].nbytes for row in records[::5])
 
 
-def test_records_with_unique_keys_are_sent_unpacked() -> None:
-    rare = [{f"{i}.png": torch.ones(1)} for i in range(4)]
-    _, *groups = pack([*rare, *[{"x": 1}] * 3])
-    assert groups == [rare, (["x"], [[1, 1, 1]])]
-
-
 def test_plain_records_with_tuples_as_keys_alongside_records_with_tensors() -> None:
     records = [{"x": torch.ones(1)}, {(1, 2): 3}]
 
@@ -318,19 +309,6 @@ def test_dates_are_sent_as_strings(unit: str) -> None:
         assert_rejected(rf"dtype datetime64\[{unit}\].*astype\(str\)", outputs, loader, exchange)
         result = gather_samples([x.astype(str) for x in outputs], exchange, loader=loader)
         assert repr(result.astype("datetime64")) == repr(dates)
-
-
-@pytest.mark.slow
-def test_a_million_file_names() -> None:
-    count = 1_000_001
-    names: Any = [f"a/long/path/to/the/images/{i:060}.png" for i in range(count)]
-    assert len(names[0]) * count // 2 > MAX_MESSAGE_BYTES
-
-    @on_ranks(2)
-    def _(exchange: Exchange) -> None:
-        sampler: Any = DistributedSampler(names, 2, exchange.rank, shuffle=False)
-        is_right = evaluate(DataLoader(names, batch_size=4096, sampler=sampler), exchange) == names
-        assert is_right
 
 
 @pytest.mark.parametrize(
@@ -739,16 +717,3 @@ def test_accelerator_tensors(rank: int) -> None:
     for root in (None, 1):
         with pytest.raises(ArgumentError, match="same id differ"):
             gather_samples([rows], exchange, ids=range(2), dst=root)
-
-
-def test_unwrap_lightning_data() -> None:
-    from lightning.fabric import Fabric
-    from lightning.fabric.utilities.distributed import DistributedSamplerWrapper
-    from lightning.pytorch.overrides.distributed import _IndexBatchSamplerWrapper
-
-    data: Any = range(3)
-    loader: Any = DataLoader(data)
-    unwrap = unwrap_lightning_data
-    assert unwrap(Fabric(accelerator="cpu").setup_dataloaders(loader)) is loader
-    assert unwrap(_IndexBatchSamplerWrapper(loader.batch_sampler)) is loader.batch_sampler
-    assert unwrap(DistributedSamplerWrapper(data, num_replicas=1, rank=0).dataset) is data

@@ -17,11 +17,9 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Mesh, Ring, distributed_sampler, gather_samples
-from collectives._operations import host_values
 from collectives.errors import ArgumentError, ExchangeMismatch
 from collectives.testing import simulate
 from tests.support.samples import on_ranks
-from tests.support.simulated_nccl import sent_envelopes
 
 sizes = pytest.mark.parametrize("size", [1, 2, 3, 5])
 
@@ -120,28 +118,6 @@ def test_only_dst_gets_the_result() -> None:
             assert repr(gather_samples(outputs, exchange, loader=loader, dst=dst)) == expected
             assert repr(gather_samples(outputs, exchange, ids=list(loader), dst=dst)) == expected
         assert gather_samples([], exchange, ids=[], dst=dst) is None
-
-
-@pytest.mark.parametrize(
-    ("size", "max_peers"), [(6, 3), pytest.param(11, 6, marks=pytest.mark.slow)]
-)
-@pytest.mark.parametrize("dst", [None, 4])
-def test_number_of_peers_is_logarithmic(
-    size: int, max_peers: int, dst: int | None, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(host_values, "MAX_ONE_ROUND_RANKS", 1)  # As in a larger group.
-
-    @on_ranks(size)
-    def _(exchange: Exchange) -> None:
-        # The ranks have 0 to 2 samples, and many of them repeat sample 0.
-        batches = [torch.tensor([rank, 0][: rank % 3], dtype=torch.int64) for rank in range(size)]
-        own = batches[exchange.rank]
-        outputs = [step(own)] if len(own) else []
-        is_receiver = dst in (None, exchange.rank)
-        expected = repr(step(torch.cat(batches).unique()) if is_receiver else None)
-        for ids in (own, [f"{i:02}" for i in own.tolist()]):
-            assert repr(gather_samples(outputs, exchange, ids=ids, dst=dst)) == expected
-        assert len(sent_envelopes(exchange)) <= max_peers
 
 
 def test_dst_on_a_mesh_whose_rows_load_the_same_samples() -> None:

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import re
-from pathlib import Path
 
 import pytest
 import torch
 
 import collectives.functional  # noqa: F401  (This registers the operators.)
-from collectives._utils.reporting import see_docs
 from tests.support.docs import PAGES, ROOT, blocks, sections
 
 CHINESE = {
@@ -64,15 +62,6 @@ def test_every_pointer_leads_to_a_section() -> None:
     # Only see_docs may build a pointer, and only from a literal that this test can read.
     assert re.findall(r"(?<!`)docs/\S*", source) == ['docs/{target}."']
     assert re.findall(r"""see_docs\((?!["'][\w/]+\.md#)\w*""", source) == ["see_docs(target"]
-
-
-def test_pointer_names_a_file_from_any_directory(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """This covers a clone or an editable install. ``.ci/smoke.py`` covers the wheel."""
-    monkeypatch.chdir(tmp_path)
-    path, _ = see_docs("errors.md#missing-call").removeprefix("See ").rsplit("#", 1)
-    assert Path(path).samefile(ROOT / "docs/errors.md")
 
 
 def test_picture_of_the_layers_matches_the_contract() -> None:

@@ -13,8 +13,7 @@ from torch import Tensor
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Ring, Tracker, functional, gather_samples
-from collectives._network.exit_barrier import ExitBarrier
-from collectives.errors import ArgumentError, ExchangeError, ExchangeMismatch, PeerLost
+from collectives.errors import ArgumentError, ExchangeError, ExchangeMismatch
 from collectives.nn import ClipLoss, scan_states
 from collectives.testing import simulate
 from tests.support import docs
@@ -123,20 +122,6 @@ def test_end_of_an_exchange_block() -> None:
             ring._endpoint.communicator.defer(fail)
 
     assert our_frames(catch(block)) == []
-
-
-@pytest.mark.ranks(1, backend=None)
-def test_end_of_an_adapter_block(monkeypatch: pytest.MonkeyPatch) -> None:
-    def lose_peer(*_: object) -> None:
-        raise PeerLost
-
-    def block() -> None:
-        with RawDDPAdapter(rank=0, world_size=1):
-            pass
-
-    monkeypatch.setattr(ExitBarrier, "wait", lose_peer)
-    assert our_frames(catch(block)) == []
-    torch.distributed.destroy_process_group()
 
 
 @pytest.mark.ranks(2)

@@ -2,13 +2,8 @@
 
 from __future__ import annotations
 
-import logging
-import queue
-import re
 import threading
 import time
-from concurrent.futures import ThreadPoolExecutor
-from logging.handlers import QueueHandler
 
 import pytest
 import torch
@@ -16,39 +11,13 @@ import torch.distributed as dist
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Received, Ring
-from collectives._network import connection, status_probe
 from collectives.errors import (
     ExchangeError,
     ExchangeMismatch,
     ExchangeTimeout,
     PeerLost,
 )
-from tests.support.docs import advice_for
-from tests.support.systems import has_gil
 from tests.support.transports import TRANSPORTS, use_transport
-
-
-@pytest.mark.slow
-@pytest.mark.ranks(2, 3)
-def test_stall_warning_names_the_straggler(rank: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    lines: list[str] = []
-    handler = logging.Handler()
-    handler.emit = lambda record: lines.append(record.getMessage())  # type: ignore[method-assign]
-    logging.getLogger("collectives").addHandler(handler)
-    monkeypatch.setattr(status_probe, "WARN_AFTER", 1.2)
-    monkeypatch.setenv("COLLECTIVES_STALL", "0.1")
-    exchange = Exchange(Ring, RawDDPAdapter(), timeout=20.0)
-    exchange.shift(torch.ones(1))
-    if rank == 0:
-        time.sleep(3.0)
-    exchange.shift(torch.ones(1))
-    if rank == 1:
-        (line,) = lines
-        assert "exchange #2 shift(offset=1, axis='ring')" in line
-        assert "\n    rank 0 is not in an exchange on this group" in line
-        assert "Its last one was exchange #1" in line
-        assert "test_deadlock_detector.py:" in line
-        assert "even_steps" in advice_for(line)
 
 
 @pytest.mark.slow
@@ -128,53 +97,3 @@ def test_cpu_tensors_are_verified_and_time_out_without_verify(rank: int) -> None
         ):
             impatient.shift(torch.ones(1))
     dist.barrier()
-
-
-def missing_rank_warning(exchange: Exchange, absent: int) -> str:
-    """Keep one of two ranks in a barrier until its peer has warned. Return the peer's warning."""
-    records: queue.Queue[logging.LogRecord] = queue.Queue()
-    logging.getLogger("collectives").addHandler(QueueHandler(records))
-
-    def release_after_warning() -> str:
-        text = records.get(timeout=30).getMessage()
-        while "cannot reach" in text:  # On a busy machine, the first answer may be late.
-            text = records.get(timeout=30).getMessage()
-        dist.barrier()
-        return text
-
-    if exchange.rank == absent:
-        dist.barrier()
-        exchange.shift(torch.ones(1))
-        return ""
-    with ThreadPoolExecutor(1) as pool:
-        warning = pool.submit(release_after_warning)
-        exchange.shift(torch.ones(1))
-        return warning.result()
-
-
-@pytest.mark.parametrize("absent", [0, 1])
-@pytest.mark.ranks(2)
-def test_wait_for_the_first_exchange_is_logged(
-    rank: int, absent: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(connection, "WARN_AFTER", 0.1)
-    text = missing_rank_warning(Exchange(Ring, RawDDPAdapter(), timeout=20), absent)
-    if rank != absent:
-        call = r"this group's first exchange \(.*test_deadlock_detector.py:\d+\)"
-        assert re.match(f"torch-collectives: {call}", text)
-        assert text.endswith("/docs/errors.md#missing-call.")
-        assert f"of 20 s for rank {absent}." in text
-
-
-@pytest.mark.ranks(2)
-def test_warning_says_where_the_missing_rank_is(rank: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("COLLECTIVES_STALL", "0.05")
-    exchange = Exchange(Ring, RawDDPAdapter(), timeout=20)
-    exchange.shift(torch.ones(1))
-    dist.barrier()
-    monkeypatch.setattr(status_probe, "WARN_AFTER", 0.1)
-    text = missing_rank_warning(exchange, absent=1)
-    if rank == 0:
-        assert "rank 1 is not in an exchange" in text
-        location = re.search(r"Rank 1 is now at .*test_deadlock_detector.py:\d+", text)
-        assert bool(location) == has_gil()  # Without the GIL, we can't safely read the stack.

@@ -13,7 +13,6 @@ import torch
 from torch import Tensor
 
 from collectives import Exchange
-from collectives._operations.host_values import CallKey, gather_bytes
 from tests.support.echo import BATCH_SIZE, echo_ring
 
 SIZE = 4096
@@ -50,9 +49,3 @@ def test_collective_creates_no_container_per_rank(name: str) -> None:
     ring = echo_ring(SIZE)
     x = torch.ones(BATCH_SIZE, requires_grad=True)
     assert count_collections(lambda: CALLS[name](ring, x).sum().backward()) == 0
-
-
-def test_gathering_descriptions_creates_no_container_per_rank() -> None:
-    """``broadcast`` and ``scatter`` do this for shape discovery."""
-    ring = echo_ring(SIZE)
-    assert count_collections(lambda: gather_bytes(ring, CallKey("test"), bytes(BATCH_SIZE))) == 0

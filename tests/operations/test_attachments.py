@@ -10,14 +10,10 @@ import pytest
 import torch
 import torch.distributed as dist
 from torch import Tensor
-from torch.testing import assert_close
 from torch.utils.checkpoint import checkpoint
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring
-from collectives._engine import byte_strings
-from collectives._operations import attachments
-from collectives._protocol.transport import MAX_EAGER_BYTES
 from collectives.errors import ExchangeError, ExchangeMismatch
 from collectives.testing import simulate
 
@@ -41,16 +37,6 @@ def test_one_exchange_is_enough(name: str) -> None:
         return ring.stats()["exchanges"]
 
     assert run(4, program) == [1] * 4
-
-
-@pytest.mark.parametrize("name", ["broadcast", "scatter"])
-def test_results_are_those_of_an_exchange(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    attached = run(4, CALLS[name])
-    monkeypatch.setattr(attachments, "MAX_ATTACHED_BYTES", 0)
-    for result, expected in zip(attached, run(4, CALLS[name]), strict=True):
-        assert result.pop("names") == expected.pop("names")
-        assert_close(result, expected, rtol=0, atol=0)
-        assert result["x"].untyped_storage().nbytes() == result["x"].nbytes
 
 
 def test_ranks_that_scatter_along_different_dims_get_an_error() -> None:
@@ -83,28 +69,6 @@ def test_checkpoint_repeats_the_call_on_all_ranks(name: str) -> None:
         return x.grad
 
     assert run(2, program) == [4, 2]
-
-
-@pytest.mark.parametrize("extra", [-80, -20, 0])
-def test_messages_around_the_size_of_an_envelope(extra: int) -> None:
-    def program(ring: Exchange) -> None:
-        texts = [str(rank) * (MAX_EAGER_BYTES // 2 + extra * rank) for rank in range(2)]
-        received = ring.exchange(to_left=texts[ring.rank], to_right=texts[ring.rank][1:])
-        assert received == (texts[1 - ring.rank][1:], texts[1 - ring.rank])
-
-    run(2, program)
-
-
-def test_attachment_of_the_wrong_length_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(attachments, "memory_of", lambda _: b"abc")
-    with pytest.raises(ExchangeError, match="tensors that don't match its description"):
-        run(2, CALLS["broadcast"])
-
-
-def test_envelope_that_ends_inside_a_message_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(byte_strings, "bytearray", lambda _: bytearray(b"\x7f" * 9), raising=False)
-    with pytest.raises(ExchangeError, match="malformed description"):
-        run(2, CALLS["all_reduce"])
 
 
 @dataclass

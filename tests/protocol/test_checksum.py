@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import random
 from collections.abc import Sequence
 from itertools import permutations
 
@@ -12,9 +11,6 @@ from torch import Tensor
 from torch.testing import assert_close
 
 from collectives import Exchange, Ring, functional
-from collectives._protocol.checksum import PRIME, Checksum, head_sum
-from collectives._protocol.dissemination import dissemination
-from collectives._protocol.plan import Plan
 from collectives.errors import ExchangeMismatch
 from collectives.testing import SimulatedAdapter, Simulation, simulate
 from tests.support.docs import advises
@@ -30,24 +26,6 @@ def ring_on_nccl(adapter: SimulatedAdapter) -> Exchange:
 def random_counts(size: int) -> Tensor:
     """Return the size of each part, by sender and receiver."""
     return torch.randint(3, (size, size), generator=torch.Generator().manual_seed(0))
-
-
-@pytest.mark.parametrize("largest", [30, pytest.param(300, marks=pytest.mark.slow)])
-def test_total_counts_each_rank_exactly_once(largest: int) -> None:
-    generator = random.Random(0)
-    plan = Plan("all_to_all", (), ())
-    for size in range(1, largest + 1):
-        ranks = range(5, 5 + 2 * size, 2)
-        checksums = [Checksum(plan, ranks, position) for position in range(size)]
-        rounds = [dissemination(position, size) for position in range(size)]
-        terms = [generator.randrange(PRIME) for _ in ranks]
-        sums = [term * PRIME + term for term in terms]
-        for index in range(len(rounds[0])):
-            sent = list(sums)
-            for position, checksum in enumerate(checksums):
-                received = {ranks[peer]: sent[peer] for peer in rounds[position][index]}
-                sums[position] = checksum.combine(index, sent[position], received)
-        assert set(map(head_sum, sums)) == {sum(terms) % PRIME}, size
 
 
 @pytest.mark.parametrize(

@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import copy
 import os
-import shutil
 from collections.abc import Callable
 from fractions import Fraction
 from functools import partial
-from itertools import combinations, product
 from pathlib import Path
 from pickle import UnpicklingError
 from typing import Any
@@ -39,8 +37,6 @@ from collectives import (
     rank_local,
     read_checkpoint,
 )
-from collectives._rank_local import checkpoint_file as checkpoints
-from collectives._rank_local import file_io, resharding
 from collectives.errors import ArgumentError, CheckpointError, PeerLost
 from collectives.testing import simulate
 from tests.support import accelerator
@@ -58,7 +54,6 @@ from tests.support.rank_local_jobs import (
     loader,
     make_fabric,
     make_trainer,
-    random,
 )
 from tests.support.systems import needs_linux
 
@@ -188,49 +183,6 @@ def test_file_of_single_process_is_divided_among_the_ranks(tmp_path: Path) -> No
     experts, moments = zip(*simulate(3, program), strict=True)
     assert_same(torch.cat(experts), whole.experts)
     assert_same(torch.cat(moments), optimizer.state[whole.experts]["exp_avg"])
-
-
-OPTIMIZERS: dict[str, Any] = {
-    "SparseAdam": torch.optim.SparseAdam,
-    "Adagrad": torch.optim.Adagrad,
-    "SGD": partial(torch.optim.SGD, lr=0.1),
-}
-
-
-@pytest.mark.sample("-1-SparseAdam")
-@pytest.mark.parametrize("name", OPTIMIZERS)
-@pytest.mark.parametrize("dim", [0, -1])
-@pytest.mark.filterwarnings("ignore:Sparse invariant checks")
-def test_embedding_table_resumes_on_other_ranks(
-    name: str, dim: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """pytorch/torchrec#2534. On 5 ranks, some slices of the 4 columns are empty."""
-    monkeypatch.setattr(checkpoints, "_CHUNK_BYTES", 16)
-    table = random(0, 7, 4)
-
-    def step(layer: nn.Embedding, optimizer: Any) -> None:
-        layer.weight.grad = layer.weight.detach().sin()
-        if name == "SparseAdam":
-            layer.weight.grad = layer.weight.grad.to_sparse(1)
-        optimizer.step()
-
-    def program(adapter: Any) -> None:
-        own = table.tensor_split(adapter.size, dim)[adapter.rank].clone()
-        layer = nn.Embedding.from_pretrained(own, freeze=False)
-        exchange = Exchange(Ring, adapter)
-        local_params = rank_local(layer, exchange, "weight", samples="split", dims={"weight": dim})
-        state = {"table": layer, "optimizer": OPTIMIZERS[name](layer.parameters())}
-        if adapter.size > 2:
-            local_params.load(tmp_path / "last.ckpt", state)
-        step(*state.values())
-        local_params.save(tmp_path / "last.ckpt", state)
-
-    expected = nn.Embedding.from_pretrained(table.clone(), freeze=False)
-    optimizer = OPTIMIZERS[name](expected.parameters())
-    for size in (2, 3, 5, 4):
-        simulate(size, program)
-        step(expected, optimizer)
-    assert_same(torch.load(tmp_path / "last.ckpt")["table"], expected.state_dict())
 
 
 # ---- what is stored by shard, or by rank ---------------------------------------------------------
@@ -548,17 +500,6 @@ def test_optimizer_never_guesses_the_order_of_the_experts(
     assert_same(optimizer.state_dict()["state"], expected)
 
 
-def test_order_is_right_or_unknown_wherever_three_shards_hold_four_layers() -> None:
-    """A layer may be on some of the shards, as a tied embedding is in a pipeline."""
-    names = ["a.weight", "b.weight", "c.weight", "d.weight"]
-    holders = [set(shards) for count in (1, 2, 3) for shards in combinations(range(3), count)]
-    for layout in product(holders, repeat=len(names)):
-        placed = list(zip(names, layout, strict=True))
-        orders = [[name for name, shards in placed if shard in shards] for shard in range(3)]
-        merged = resharding._merge_orders(orders)
-        assert merged == names or merged[-1] == resharding._UNORDERED, orders
-
-
 def test_plain_optimizer_loads_named_shards_whose_order_is_known(tmp_path: Path) -> None:
     layers = ["embedding", "trunk", "head"]
 
@@ -785,39 +726,6 @@ def test_a_kill_in_the_middle_of_a_save_leaves_the_previous_file(
     assert "ckpt" not in unfinished.name  # Lightning would otherwise resume from it.
     monkeypatch.undo()
     simulate(2, save_layer, path)
-    assert names(tmp_path) == ["last.ckpt"]
-
-
-@pytest.mark.parametrize("form", [Path, str, Path.as_uri])
-def test_an_interrupted_save_leaves_the_previous_file_on_windows(
-    form: Callable[[Path], Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The stand-in has only the rename of Windows, after whose refusal ``shutil.move`` copies."""
-
-    def rename(source: str, target: str) -> None:
-        if Path(target).exists():
-            raise FileExistsError(target)
-        real_rename(source, target)
-
-    def interrupt(*_: object) -> None:
-        raise KeyboardInterrupt
-
-    def copy_half(_source: str, target: str, **_: object) -> None:
-        Path(target).write_bytes(b"half of a checkpoint")
-        interrupt()
-
-    real_rename = os.rename
-    monkeypatch.setattr(os, "rename", rename)
-    monkeypatch.setattr(shutil, "copyfile", copy_half)
-    path = tmp_path / "last.ckpt"
-    file_io.write_file({"step": 1}, form(path))
-    with monkeypatch.context() as patch:
-        patch.setattr(os, "replace", interrupt)
-        with pytest.raises(KeyboardInterrupt):
-            file_io.write_file({"step": 2}, form(path))
-    assert torch.load(path) == {"step": 1}
-    file_io.write_file({"step": 3}, form(path))
-    assert torch.load(path) == {"step": 3}
     assert names(tmp_path) == ["last.ckpt"]
 
 

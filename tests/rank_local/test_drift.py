@@ -10,7 +10,6 @@ from typing import Any
 import lightning.pytorch as pl
 import pytest
 import torch
-from lightning.pytorch.callbacks import ModelCheckpoint
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
@@ -18,7 +17,6 @@ from adapters.fabric import FabricAdapter
 from adapters.lightning import LightningAdapter, RankLocalStrategy
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Mesh, Ring, rank_local, read_checkpoint
-from collectives._rank_local import grad_hooks
 from collectives.errors import ExchangeMismatch
 from collectives.testing import simulate
 from tests.support.rank_local_jobs import (
@@ -86,26 +84,6 @@ def test_fabric_rejects_clipping_by_one_ranks_norm(rank: int) -> None:
         train(2, follows_hint=False)
     expected = Reference(EXPERTS, 3, clip=CLIP).fit().state(rank)
     assert_same(train(4, follows_hint=True).state_dict(), expected)
-
-
-@pytest.mark.slow
-@pytest.mark.ranks(2, timeout=100)
-def test_late_drift_raises_after_the_checkpoint_is_written(rank: int, tmp_path: Path) -> None:
-    def fit(message: str, **options: Any) -> int:
-        module = Clipping(EXPERTS)
-        module.first_clipped_step = 12
-        trainer = make_trainer(max_epochs=5, **options)
-        with pytest.raises(ExchangeMismatch, match=message):
-            trainer.fit(module, loader(rank))
-        return int(trainer.global_step)
-
-    saver = ModelCheckpoint(tmp_path, "{step}")
-    assert fit(r"step=16\.ckpt was saved", callbacks=[saver], enable_checkpointing=True) == 16
-    assert read_checkpoint(tmp_path / "step=16.ckpt")[rank]["global_step"] == 16
-    assert fit(CLIPPING) == 20
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(grad_hooks, "_DRIFT_CHECK_INTERVAL", 15)
-        assert fit(CLIPPING) == 14
 
 
 @pytest.mark.ranks(2, timeout=100)

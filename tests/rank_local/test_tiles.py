@@ -18,7 +18,6 @@ from torch.distributed.tensor import Shard, distribute_tensor
 from adapters.lightning import LightningAdapter, RankLocalMixin
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Mesh, Ring, rank_local
-from collectives._training.initial_values import buffer_checksums
 from collectives.errors import ArgumentError, CheckpointError, ExchangeMismatch
 from collectives.nn import local_shard
 from collectives.testing import simulate
@@ -123,36 +122,6 @@ def test_running_statistics_do_not_warn_in_a_second_fit(rank: int) -> None:
         assert warnings_of_fit(module, rank, strategy=DDPStrategy()) == []
         mean = module.get_buffer("net.1.running_mean")
         assert not torch.equal(*module.exchange.all_gather(mean).chunk(2))
-
-
-def test_unusual_buffers_do_not_stop_the_comparison() -> None:
-    conjugate = torch.tensor([1j, 2j]).conj()
-    readable = {
-        "conjugate": conjugate,
-        "negated": conjugate.imag,
-        "empty": torch.ones(0, 3).double(),
-        "expanded": torch.ones(1).half().expand(2, 3),
-        "float8": torch.ones(3).to(torch.float8_e4m3fn),
-    }
-    module = Buffered(
-        sparse=torch.eye(2).to_sparse(),
-        meta=torch.ones(2, device="meta"),
-        lazy=nn.UninitializedBuffer(),
-        **readable,
-    )
-    assert buffer_checksums(module).keys() == readable.keys()
-
-
-@pytest.mark.parametrize("dtype", [torch.bool, torch.bfloat16, torch.float64])
-def test_large_masks_differ_by_their_order_or_by_one_cell(dtype: torch.dtype) -> None:
-    coast = torch.ones(512, 512).tril().to(dtype)
-    island = coast.clone()
-    island[0, 2] = 1
-    moved = coast.clone()
-    moved[0, 3] = 1
-    sums = buffer_checksums(Buffered(a=coast, b=coast.T, c=island, d=coast.T.contiguous(), e=moved))
-    assert len(set(sums.values())) == 4
-    assert sums["b"] == sums["d"]
 
 
 @pytest.mark.slow

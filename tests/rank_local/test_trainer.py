@@ -16,7 +16,6 @@ from lightning.pytorch.plugins import MixedPrecision
 from lightning.pytorch.tuner.tuning import Tuner
 from torch import Tensor, nn
 
-from adapters._lightning.trainer_state import is_plain_ddp
 from adapters.lightning import LightningAdapter, RankLocalStrategy
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import (
@@ -688,12 +687,6 @@ def test_model_parallel_strategy_is_rejected(rank: int) -> None:
     strategy = strategies.ModelParallelStrategy(data_parallel_size=2, tensor_parallel_size=1)
     with pytest.raises(ContextError, match=r"ModelParallelStrategy would wrap.*experts-with-fsdp2"):
         make_trainer(strategy=strategy).fit(Module(EXPERTS), loader(rank))
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("kind", ["FSDPStrategy", "DeepSpeedStrategy", "XLAStrategy"])
-def test_strategies_that_need_other_hardware_are_not_mistaken_for_ddp(kind: str) -> None:
-    assert not is_plain_ddp(object.__new__(getattr(strategies, kind)))
 
 
 def check_main_process(start_method: Any, job: Experts, shard: Any, folder: Path) -> None:

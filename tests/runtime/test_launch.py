@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import socket
 from pathlib import Path
 from types import SimpleNamespace
 from unittest import mock
@@ -10,6 +11,7 @@ from unittest import mock
 import pytest
 import torch
 
+from adapters.raw_ddp import RawDDPAdapter
 from collectives._runtime import device_selection
 from collectives._runtime.launch import (
     Launch,
@@ -19,6 +21,7 @@ from collectives._runtime.launch import (
     job_id,
     local_and_node_rank,
 )
+from collectives._training import job
 from collectives.errors import ContextError
 
 
@@ -269,3 +272,35 @@ def test_job_id_counts_only_if_its_launcher_started_all_ranks(
     environ: dict[str, str], world_size: int, expected: str
 ) -> None:
     assert under(environ, job_id, world_size) == expected
+
+
+HYDRA_VARIABLES = "PMI_RANK={rank} PMI_SIZE={size} MPI_LOCALRANKID={rank} MPI_LOCALNRANKS={size}"
+
+
+@pytest.fixture
+def port() -> int:
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        return int(server.getsockname()[1])
+
+
+def set_variables(monkeypatch: pytest.MonkeyPatch, text: str) -> None:
+    for variable in text.split():
+        monkeypatch.setenv(*variable.split("="))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("number", [0, 1])
+@pytest.mark.ranks(1, backend=None)
+def test_waiting_rank_logs_the_address(
+    number: int, port: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    set_variables(monkeypatch, HYDRA_VARIABLES.format(rank=number, size=2))
+    monkeypatch.setenv("MASTER_PORT", str(port))
+    monkeypatch.setattr(job, "_WARN_AFTER", 0)
+    with mock.patch.object(job, "_log") as log, pytest.raises(ContextError):
+        RawDDPAdapter(device="cpu", timeout=1).__enter__()
+    log.warning.assert_called_once()
+    template, *values = log.warning.call_args.args
+    message = template % tuple(values)
+    assert f"at 127.0.0.1:{port}." in message
+    assert "set MASTER_ADDR" in message

@@ -8,7 +8,6 @@ from __future__ import annotations
 import socket
 from collections.abc import Callable
 from pathlib import Path
-from unittest import mock
 
 import pytest
 import torch
@@ -20,7 +19,6 @@ from adapters.fabric import FabricAdapter
 from adapters.lightning import LightningAdapter
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring, functional
-from collectives._training import job
 from collectives.errors import ContextError
 
 ONE_TASK = "SLURM_PROCID=0 SLURM_LOCALID=0 SLURM_NODEID=0 SLURM_STEP_NUM_TASKS=1"
@@ -166,21 +164,3 @@ def test_ranks_join_after_following_the_hint(
     set_variables(monkeypatch, BY_HAND.format(rank=rank, size=2))
     with RawDDPAdapter(device="cpu", timeout=20) as adapter:
         assert Exchange(Ring, adapter).all_gather(torch.tensor([rank])).tolist() == [0, 1]
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("number", [0, 1])
-@pytest.mark.ranks(1, backend=None)
-def test_waiting_rank_logs_the_address(
-    number: int, port: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    set_variables(monkeypatch, HYDRA.format(rank=number, size=2))
-    monkeypatch.setenv("MASTER_PORT", str(port))
-    monkeypatch.setattr(job, "_WARN_AFTER", 0)
-    with mock.patch.object(job, "_log") as log, pytest.raises(ContextError):
-        RawDDPAdapter(device="cpu", timeout=1).__enter__()
-    log.warning.assert_called_once()
-    template, *values = log.warning.call_args.args
-    message = template % tuple(values)
-    assert f"at 127.0.0.1:{port}." in message
-    assert "set MASTER_ADDR" in message

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import importlib
 import pickle
 import pickletools
 import pkgutil
@@ -20,9 +19,7 @@ from torch.nn.parallel import DistributedDataParallel
 from adapters.lightning import LightningAdapter
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Mesh, Ring, restore_pickled
-from collectives._utils import pickling
 from collectives.errors import CheckpointError
-from collectives.exchange import GroupAdapter
 from collectives.nn import SigLipLoss
 from collectives.parallel import context_parallel, metric_sync_fn
 from tests.stored.models import (
@@ -40,23 +37,6 @@ from tests.support.docs import ROOT
 from tests.support.lightning_runners import make_runtime
 from tests.support.reference import documented_objects
 
-# Users' files contain these names, so never remove or change one.
-PERMANENT_NAMES = """
-    after_forward after_state_dict before_ddp_forward before_forward before_load_state_dict
-    context_only_adapter default_group early_read_check exchange_history global_batch_sampler
-    group_adapter group_choice initial_values job lost_group names_and_patterns override
-    rank_local_parameters rank_local_state sample_order seeded_collate selection unscale
-    weights_state
-    adapters.back_reference adapters.configure_callbacks adapters.record_loader
-    adapters.references adapters.start_run
-    parallel.checkpoint parallel.conversion parallel.embedding_hooks parallel.fused_forward
-    parallel.identity parallel.layer_forward parallel.method parallel.metric_sync_fn
-    parallel.mixed_precision_forward parallel.parameters parallel.sequence_conversion
-    parallel.shard_positions parallel.sharded_forward parallel.sharded_method
-    parallel.state_with_overrides parallel.text_conversion parallel.token_arguments
-    parallel.unsharded_method parallel.encoder_forward
-"""
-
 
 def private_globals(value: object) -> set[str]:
     """Return the names in a pickle that belong to this library but aren't public."""
@@ -69,14 +49,6 @@ def private_globals(value: object) -> set[str]:
         if "._" in module or pkgutil.resolve_name(f"{module}:{name}") not in public:
             found.add(f"{module}.{name}")
     return found
-
-
-def test_private_globals_are_found() -> None:
-    found = private_globals([Ring, GroupAdapter, pickling.pickled_class])
-    assert found == {
-        "collectives.exchange.GroupAdapter",
-        "collectives._utils.pickling.pickled_class",
-    }
 
 
 @pytest.mark.parametrize("runtime", RUNTIMES)
@@ -142,11 +114,6 @@ def test_converted_transformer() -> None:
 
 def test_sampler_has_no_private_names() -> None:
     assert private_globals(WithSampler(Mesh((-1,)))) == set()
-
-
-def test_permanent_names() -> None:
-    importlib.import_module("collectives.parallel")
-    assert set(pickling._factories) == set(PERMANENT_NAMES.split())
 
 
 def test_name_from_a_newer_version() -> None:

@@ -12,9 +12,9 @@ import torch
 import torch.distributed as dist
 
 from adapters.raw_ddp import RawDDPAdapter
-from collectives import Adapter, Exchange, Ring
+from collectives import Adapter, Exchange, Ring, Tracker
+from collectives._engine.statistics import Volume
 from collectives._training import traffic_report
-from collectives._training.tracker import Tracker
 from collectives._training.traffic_report import Usage, find_straggler, format_table
 from collectives.testing import simulate
 
@@ -219,3 +219,14 @@ def test_report_covers_the_given_ranks_and_the_counted_exchanges() -> None:
     assert parse(own).keys() == parse(of_all).keys() == {"shift"}
     assert "averaged over the ranks" in of_all
     assert "averaged over the ranks" not in own
+
+
+@pytest.mark.ranks(1)
+def test_stats_are_in_seconds() -> None:
+    exchange, tracker = Exchange(Ring, RawDDPAdapter(device="cpu")), Tracker()
+    tracker.track(exchange)
+    exchange._endpoint.statistics["shift"].add_exchange(Volume(1, 4, 4), seconds=3, waited=2)
+    assert exchange.stats().items() >= {("seconds", 3), ("wait_seconds", 2)}
+    with mock.patch.object(tracker._meter, "seconds", return_value=5):
+        stats = tracker.stats()
+    assert stats == {"exchanges": 1, "bytes": 8, "wait_seconds": 2, "elapsed_seconds": 5}

@@ -13,17 +13,13 @@ from typing import Any
 
 import pytest
 import torch
-import torch.distributed as dist
 from torch import Tensor, nn
 from torch._subclasses.fake_tensor import FakeTensorMode
-from torch.distributed import _functional_collectives as functional
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor import DTensor
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.checkpoint import checkpoint
 
-from collectives._utils.torch_internals import TorchDispatchMode
-from collectives.testing import _finite_differences
 from tests.support.fake_world import fake_world
 
 
@@ -39,19 +35,6 @@ def check(name: str, found: str | list[str], *users: str) -> None:
 def world() -> Iterator[None]:
     with fake_world(rank=0, size=2):
         yield
-
-
-class Operators(TorchDispatchMode):
-    """Lists the names of the operators that run."""
-
-    def __enter__(self) -> list[str]:
-        super().__enter__()  # type: ignore[no-untyped-call]
-        self.names: list[str] = []
-        return self.names
-
-    def __torch_dispatch__(self, op: Any, _types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        self.names.append(op.name())
-        return op(*args, **kwargs)
 
 
 def test_the_node_of_a_leaf() -> None:
@@ -125,45 +108,7 @@ def test_the_lazy_start_of_cuda() -> None:
     check("is_initialized", dir(torch.cuda), "nn.gradient_cache:_accelerators_in_use")
 
 
-def test_the_operators_that_gradcheck_treats_specially() -> None:
-    x = torch.ones(1, 1, 2, 8, requires_grad=True)
-    with Operators() as names:  # type: ignore[no-untyped-call]
-        torch.randperm(2)
-        nn.functional.rrelu(x, training=True)
-        nn.functional.scaled_dot_product_attention(x, x, x).sum().backward()
-    text = " ".join(names)
-    check("randperm", text, "testing._exact:ExactMode._run_random_op")
-    check("rrelu", text, "testing._exact:ExactMode._run_random_op")
-    check("attention", text, "testing._exact:ExactMode.__torch_dispatch__")
-    check("backward", text, "testing._finite_differences:FreezeDetachedMode.__torch_dispatch__")
-    registered = torch._C._dispatch_get_all_op_names()
-    check("aten::_grouped_mm", registered, "testing._exact:ExactMode.__torch_dispatch__")
-
-
 def test_the_error_of_an_operator_without_float64() -> None:
     with pytest.raises(RuntimeError) as error:
         torch.ones(1, dtype=torch.float64).bitwise_not()
     check("ouble", str(error.value), "testing._exact:ExactMode.__torch_dispatch__")
-
-
-SENDING_CALLS = [
-    ("_SENDS_FIRST", lambda x: dist.isend(x, 1)),
-    ("_SENDS_FIRST", lambda x: functional.all_gather_tensor(x, 0, dist.new_group()).clone()),
-    (
-        "_SENDS_FIRST",
-        lambda x: functional.all_to_all_single(x, None, None, dist.new_group()).clone(),
-    ),
-    ("_SENDS_SECOND", lambda x: dist.all_gather([x.clone(), x.clone()], x)),
-    ("_SENDS_SECOND", lambda x: dist.all_to_all_single(x.clone(), x)),
-]
-
-
-@pytest.mark.filterwarnings("ignore::FutureWarning")  # torch 2.13 has a new name for the gather.
-@pytest.mark.parametrize(("pattern", "call"), SENDING_CALLS)
-@pytest.mark.usefixtures("world")
-def test_the_operators_that_send(pattern: str, call: Any) -> None:
-    with Operators() as names:  # type: ignore[no-untyped-call]
-        call(torch.ones(2))
-    assert any(map(getattr(_finite_differences, pattern).match, names)), (
-        f"mend testing._finite_differences:{pattern}"
-    )

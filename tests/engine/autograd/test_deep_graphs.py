@@ -1,4 +1,4 @@
-"""No walk over a deep graph makes torch overflow its stack, or takes quadratic time.
+"""No walk over a deep graph makes torch overflow its stack.
 
 A failure is usually a segmentation fault when the graph is freed, so the tests need real ranks.
 """
@@ -12,7 +12,6 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any
-from unittest import mock
 
 import lightning.pytorch as pl
 import pytest
@@ -25,14 +24,8 @@ from torch.utils.checkpoint import checkpoint
 from adapters.lightning import LightningAdapter, RankLocalStrategy
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Ring, rank_local
-from collectives._engine import graph_search
-from collectives._engine.autograd import none_grads
-from collectives._engine.guards import skipped_backward
-from collectives._utils.autograd_graph import edges_without_tokens, protect, walk
-from collectives._utils.torch_internals import is_hook_node, saved_tensors_freed
 from collectives.nn import gradient_cache
 from collectives.parallel import full_tensor, local_map, shard
-from collectives.testing import simulate
 from tests.support import accelerator
 from tests.support.lightning_runners import make_runtime
 
@@ -192,67 +185,3 @@ def test_rollout_through_a_checked_function(name: str) -> None:
         assert gradient.sum() == 2
 
     run_on_the_stack_of_windows(rollout)
-
-
-@pytest.mark.ranks(1)
-def test_abandoned_walk_protects_what_it_has_seen() -> None:
-    def program() -> None:
-        states = [torch.ones(1, requires_grad=True)]
-        for _ in range(WINDOWS_DEPTH):
-            states.append(-states[-1])
-        last = states[-1]
-        assert last.grad_fn in walk([torch.stack(states).grad_fn])
-        states.clear()
-
-    run_on_the_stack_of_windows(program)
-
-
-def test_protect_reads_each_node_once() -> None:
-    reads = []
-
-    class Node:
-        def __init__(self, parent: Node | None) -> None:
-            self.metadata: dict[str, object] = {}
-            self.parent = parent
-
-        @property
-        def next_functions(self) -> object:
-            reads.append(self)
-            return ((self.parent, 0),)
-
-    node = None
-    for _ in range(10):
-        node = Node(node)
-        protect([node])
-    assert len(reads) == 10
-
-
-@pytest.mark.parametrize("is_async", [False, True])
-@pytest.mark.parametrize("uses_results", [False, True])
-def test_visits_grow_linearly_with_the_ticks(is_async: bool, uses_results: bool) -> None:
-    def program(adapter: Adapter, ticks: int) -> None:
-        exchange = Exchange(Ring(2, periodic=False), adapter)
-        x: Any = torch.ones(1, requires_grad=True)
-        for _ in range(ticks):
-            x = x.tanh()
-            y = exchange.shift(-x, async_op=True).wait() if is_async else exchange.shift(-x)
-            x = y if uses_results else x
-        exchange.join(x).backward()
-
-    def count_visits(ticks: int) -> int:
-        with (
-            mock.patch.object(
-                graph_search, "saved_tensors_freed", wraps=saved_tensors_freed
-            ) as freed,
-            mock.patch.object(none_grads, "is_hook_node", wraps=is_hook_node) as none_grad_walk,
-            mock.patch.object(
-                skipped_backward,
-                "edges_without_tokens",
-                wraps=edges_without_tokens,
-            ) as watched,
-        ):
-            simulate(2, program, ticks)
-        return len(freed.mock_calls) + len(none_grad_walk.mock_calls) + len(watched.mock_calls)
-
-    # The counts vary a little with the order of a set. Quadratic growth would give a factor near 4.
-    assert count_visits(40) < 2.3 * count_visits(20)

@@ -7,11 +7,9 @@ from collections.abc import Callable
 import pytest
 import torch
 from torch import Tensor
-from torch.nn.functional import embedding
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Ring
-from collectives._operations import algorithms
 from collectives.errors import ExchangeMismatch
 from collectives.testing import simulate
 
@@ -48,47 +46,6 @@ def test_lazy_negative_that_is_sent_both_ways_is_one_tensor() -> None:
         return [y.requires_grad for y in results]
 
     assert simulate(3, program) == [[True, True]] * 3
-
-
-# ---- sparse gradients ----------------------------------------------------------------------------
-
-IDS = torch.tensor([0, 2, 2])
-
-
-def look_up(table: Tensor) -> Tensor:
-    return embedding(IDS, table, sparse=True).square().sum()
-
-
-# Each entry computes a loss, and says how many times the losses of three ranks read a local table.
-LOOKUPS: dict[str, tuple[Callable[[Exchange, Tensor], Tensor], list[int]]] = {
-    "shift": (lambda e, w: look_up(e.shift(w)), [1, 1, 1]),
-    "pytree": (lambda e, w: sum(map(look_up, e.shift([w, w])), look_up(w)), [3, 3, 3]),
-    "exchange": (lambda e, w: look_up(e.exchange(to_left=w, to_right=w)[0]), [1, 1, 1]),
-    "neighbor_all_gather": (lambda e, w: look_up(e.neighbor_all_gather(w)[0]), [1, 1, 1]),
-    "ring_pass": (lambda e, w: look_up(dict(e.ring_pass(w))[1]), [0, 3, 0]),
-    "all_gather": (lambda e, w: look_up(e.all_gather(w)), [3, 0, 0]),
-    "broadcast": (lambda e, w: look_up(e.broadcast(w, 1)), [0, 3, 0]),
-    "all_reduce": (lambda e, w: look_up(e.all_reduce(w, "mean")), [1, 1, 1]),
-}  # fmt: skip
-
-
-@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
-@pytest.mark.parametrize("max_direct_bytes", [0, 1024], ids=["ring", "direct"])
-def test_received_tensor_can_be_a_sparse_embedding_table(
-    max_direct_bytes: int, dtype: torch.dtype, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(algorithms, "MAX_DIRECT_BYTES", max_direct_bytes)
-    once = torch.tensor([[2, 2], [0, 0], [4, 4]], dtype=dtype)
-
-    def program(adapter: Adapter) -> None:
-        exchange = Exchange(Ring, adapter)
-        for name, (loss, counts) in LOOKUPS.items():
-            w = torch.ones(3, 2, dtype=dtype, requires_grad=True)
-            exchange.join(loss(exchange, w)).backward()
-            actual = torch.zeros_like(w) if w.grad is None else w.grad.to_dense()
-            torch.testing.assert_close(actual, counts[exchange.rank] * once, msg=name)
-
-    simulate(3, program)
 
 
 def test_sparse_gradient_can_be_differentiated_again() -> None:

@@ -4,12 +4,9 @@ from __future__ import annotations
 
 import dataclasses
 import math
-import pickle
-import random
 import time
 from collections import OrderedDict, deque
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from typing import Any
 
 import numpy as np
@@ -22,10 +19,6 @@ from torch.utils.data import default_collate
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Graph, Mesh, Ring
-from collectives._operations import collective_call, host_values
-from collectives._operations.pytrees import discovery, send
-from collectives._operations.pytrees.encoding import decode, encode
-from collectives._operations.pytrees.flatten import flatten, unflatten
 from collectives.errors import ArgumentError, ExchangeError, ExchangeMismatch
 from collectives.testing import Simulation, simulate
 from tests.support import accelerator
@@ -580,60 +573,6 @@ def test_leaves_on_swapped_devices_raise(rank: int, operation: str) -> None:
         _ = getattr(exchange, operation)(tree[::-1] if rank else tree)
 
 
-# ---- descriptions that cannot be trusted ---------------------------------------------------------
-
-
-def description(structure: object = "tensor", tensors: object = (), values: object = None) -> bytes:
-    tensors = tensors or [tensor(2)]
-    return encode([encode(structure), encode(tensors), values or []])
-
-
-def tensor(*shape: object) -> tuple[object, ...]:
-    return ("torch.float32", True, *shape)
-
-
-BAD_DESCRIPTIONS = {
-    "petabytes": (description(tensors=[tensor(2**50)]), r"need 4\.194e\+06 GiB"),
-    "two tensors": (
-        description(structure=["list", ["tensor"] * 2], tensors=[tensor(2**50)] * 2),
-        r"need 8\.389e\+06 GiB",
-    ),
-    "overflow": (description(tensors=[tensor(2**62, 4, 0)]), "impossible shape"),
-    "negative size": (description(tensors=[tensor(-1)]), "impossible shape"),
-    "too many dims": (description(tensors=[tensor(*[1] * 99)]), "impossible shape"),
-    "float size": (description(tensors=[tensor(2.0)]), "malformed"),
-    "no dtype": (description(tensors=[("torch.load", True, 2)]), "malformed"),
-    "no device": (description(tensors=[("torch.float32", "meta", 2)]), "malformed"),
-    "no value": (description(["list", ["tensor", "value"]], values=[b""]), "malformed"),
-    "a class": (description(structure=["os.system", ["value"]]), "malformed"),
-    "too few tensors": (description(structure=["list", ["tensor", "tensor"]]), "malformed"),
-    "too deep": (b"[" * 100_000, "malformed"),
-    "a pickle": (pickle.dumps({"structure": "tensor"}), "malformed"),
-}
-
-
-@pytest.mark.parametrize("operation", ["shift", "broadcast"])
-@pytest.mark.parametrize("case", BAD_DESCRIPTIONS)
-def test_bad_description_is_rejected_before_anything_is_allocated(
-    case: str, operation: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    message, problem = BAD_DESCRIPTIONS[case]
-    for module in (send, collective_call):
-        monkeypatch.setattr(module, "encode_tree", lambda *_: message)
-    with pytest.raises(ExchangeError, match=rf"{operation}.*{problem}.*\(rank . of 2\)"):
-        simulate(
-            2, lambda a: getattr(Exchange(Ring, a), operation)(torch.ones(2), 1, shapes="discover")
-        )
-
-
-@pytest.mark.ranks(2, 3)
-def test_sender_of_a_bad_description_fails_too(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(collective_call, "encode_tree", lambda *_: BAD_DESCRIPTIONS["petabytes"][0])
-    ring = Exchange(Ring, RawDDPAdapter())
-    with pytest.raises(ExchangeError, match="GiB"):
-        _ = ring.broadcast(torch.ones(2), 0)
-
-
 @pytest.mark.parametrize("operation", ["all_gather", "all_to_all"])
 def test_announced_sizes_are_bounded(operation: str) -> None:
     def program(adapter: Adapter) -> None:
@@ -642,51 +581,3 @@ def test_announced_sizes_are_bounded(operation: str) -> None:
 
     with pytest.raises(ExchangeError, match=r"announced need .* GiB"):
         simulate(2, program)
-
-
-@pytest.mark.parametrize("operation", ["shift", "all_gather"])
-def test_length_of_python_values_is_bounded(
-    operation: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def program(adapter: Adapter) -> None:
-        getattr(Exchange(Ring, adapter), operation)("x" * 300_000)  # More than an envelope holds.
-
-    monkeypatch.setattr(host_values, "MAX_MESSAGE_BYTES", 1000)
-    with pytest.raises(ArgumentError, match="limited to 1000 bytes"):
-        simulate(2, program)
-    monkeypatch.setattr(host_values, "_check_local_length", lambda *_: None)
-    with pytest.raises(ExchangeError, match=r"announced a description of 3000\d\d bytes"):
-        simulate(2, program)
-
-
-def mutate(node: Any, rng: random.Random) -> Any:
-    """Replace, drop or repeat one random part of a description."""
-    junk: list[object] = [None, True, -1, 2**80, 0.5, [], {}, [[]], {"dict": [[[], 1]]}]
-    junk += ["", "tensor", "value", "custom", "dict"]
-    node = list(node) if isinstance(node, tuple) else node
-    if not node or not isinstance(node, list | dict) or rng.random() < 0.1:
-        return rng.choice(junk)
-    key: Any = rng.choice(list(node) if isinstance(node, dict) else range(len(node)))
-    if rng.random() < 0.1:
-        del node[key]
-    elif isinstance(node, list) and rng.random() < 0.1:
-        node.append(node[key])
-    else:
-        node[key] = mutate(node[key], rng)
-    return node
-
-
-def test_mutated_descriptions_are_read_or_rejected_clearly() -> None:
-    batch = make_batch(2)
-    rng = random.Random(0)
-    for _ in range(1000):
-        exchange = Exchange(Ring, RawDDPAdapter(alone=True, device="cpu"))
-        flat = flatten(batch, exchange, "test")
-        structure, specs, values = decode(discovery.encode_tree(batch, flat))
-        fields = [decode(structure), decode(specs), values]
-        index = rng.randrange(len(fields))
-        fields[index] = mutate(fields[index], rng)
-        with suppress(ExchangeError):
-            incoming = discovery.decode_tree(exchange, "test", description(*fields), flat.spec)
-            tensors = [torch.empty(shape, dtype=dtype) for shape, dtype in incoming.tensors]
-            unflatten(incoming.spec, tensors, incoming.values)

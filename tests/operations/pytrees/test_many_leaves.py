@@ -10,8 +10,6 @@ from torch.utils._pytree import tree_leaves
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring
-from collectives._operations.pytrees.flatten import flatten
-from collectives._utils.reporting import RankAndSize
 from tests.support import accelerator
 
 CALLS = {
@@ -74,9 +72,3 @@ def test_memory_on_cpus(name):
 @pytest.mark.parametrize("name", CALLS)
 def test_memory_on_gpus(name):
     check_growth(name)
-
-
-def test_equal_signatures_are_compared_in_constant_time():
-    """Every leaf's transfer refers to the signature, and cache lookups compare all transfers."""
-    first, second = [flatten(state_dict(3, "cpu"), RankAndSize(0, 1), "test") for _ in range(2)]
-    assert first.spec.signature is second.spec.signature

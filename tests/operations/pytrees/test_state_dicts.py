@@ -15,7 +15,6 @@ from torch import nn
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring, gather_samples
-from collectives._rank_local.provenance import PROVENANCE_KEY
 from tests.support.samples import Pair, on_ranks
 
 OPERATIONS: dict[str, Callable[[Any, Any], Any]] = {
@@ -97,16 +96,6 @@ def test_local_metadata_is_kept_without_discovery(other: Any) -> None:
     def _(ring: Exchange) -> None:
         state = other if ring.rank else make_state()
         assert vars(ring.shift(state)) == vars(state)
-
-
-def test_ranks_may_differ_in_rank_local_metadata_and_in_activations() -> None:
-    @on_ranks(2)
-    def _(ring: Exchange) -> None:
-        model = nn.Sequential(nn.LayerNorm(5), *[nn.ReLU()] * ring.rank)
-        state: Any = model.state_dict()
-        state._metadata[""][PROVENANCE_KEY] = (ring.rank, 2)
-        model.load_state_dict(state, assign=ring.rank == 0)
-        assert ring.all_reduce(state, "mean")._metadata[""] == {"version": 1}
 
 
 def test_metadata_may_be_none() -> None:

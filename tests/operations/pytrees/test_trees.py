@@ -7,57 +7,18 @@ from argparse import Namespace
 from collections import OrderedDict, UserDict, defaultdict, deque
 from functools import cached_property
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 import pytest
 import torch
 from torch import Tensor
-from torch.utils import _pytree as pytree
 
 from adapters.raw_ddp import RawDDPAdapter
-from collectives import Adapter, Exchange, Received, Ring
-from collectives._operations.pytrees.flatten import flatten
+from collectives import Adapter, Exchange, Ring
 from collectives.errors import ArgumentError, ExchangeMismatch
 from collectives.testing import simulate
-
-
-class Pair(NamedTuple):
-    first: object
-    second: object
-
-
-@dataclasses.dataclass
-class Block:
-    data: object
-    mask: object = None
-
-
-class Quantity:
-    """A registered class whose unit is static data."""
-
-    def __init__(self, value: object, unit: object) -> None:
-        self.value, self.unit = value, unit
-
-    def __repr__(self) -> str:
-        return f"Quantity({self.value}, {self.unit})"
-
-
-pytree.register_pytree_node(
-    Quantity, lambda q: ([q.value], q.unit), lambda values, unit: Quantity(next(iter(values)), unit)
-)
-
-
-def common_trees(a: Tensor, b: Tensor) -> list[object]:
-    return [
-        [a, {"b": {"z": None, "y": b}, "a": (a,)}],
-        OrderedDict(b=a, a=b),
-        Pair(a, [b]),
-        Block({"k": [a, Block(None, b)]}),
-        Quantity({"b": a, "a": Block(b)}, ("m", 2)),
-        Received(a, (b,)),
-        None,
-    ]
+from tests.support.trees import Block, Quantity, common_trees
 
 
 def all_trees(rank: int) -> list[object]:
@@ -107,22 +68,6 @@ def test_paths_are_sent_like_strings() -> None:
             _ = exchange.all_reduce(own, "max")
 
     simulate(2, program)
-
-
-@pytest.mark.slow
-@pytest.mark.ranks(2)
-def test_compiled_and_eager_ranks_exchange_pytrees() -> None:
-    exchange = Exchange(Ring, RawDDPAdapter())
-    a, b = torch.tensor(exchange.rank), torch.full((2,), exchange.rank)
-
-    def shift(a: Tensor, b: Tensor) -> list[Tensor]:
-        return flatten(exchange.shift(common_trees(a, b)), exchange, "test").tensors
-
-    # Load Dynamo on both ranks now, so that rank 0 doesn't wait for that during an exchange.
-    torch.compile(lambda x: x + 1, backend="eager")(a)
-    expected = shift(a, b)
-    run = torch.compile(shift, fullgraph=True, backend="eager") if exchange.rank else shift
-    torch.testing.assert_close(run(a, b), expected)
 
 
 @dataclasses.dataclass

@@ -2,17 +2,11 @@
 
 from __future__ import annotations
 
-import enum
 import gc
 import math
-import pickle
-import struct
-import sys
-import zlib
 from collections import OrderedDict
 from collections.abc import Callable
 from pathlib import Path
-from types import FrameType
 from typing import Any
 
 import numpy as np
@@ -20,18 +14,18 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Ring, gather_samples
-from collectives._operations.pytrees import discovery
-from collectives._operations.pytrees.flatten import check_rows, flatten, unflatten
-from collectives.errors import ArgumentError, ExchangeError
+from collectives.errors import ArgumentError
 from collectives.testing import simulate
-from tests.support.docs import ROOT
+from tests.support.python_values import (
+    Color,
+    Name,
+    alone,
+    count_calls,
+)
 
 Call = Callable[[Exchange, Any], Any]
 
-# The calls of the lower layers depend on when the peer arrives.
-COUNTED = (str(ROOT / "collectives/_operations"), str(ROOT / "collectives/_data"))
 MOVES: dict[str, Call] = {
     "shift": lambda e, x: e.shift(x),
     "shift, discovering": lambda e, x: e.shift(x, shapes="discover"),
@@ -51,40 +45,8 @@ ITEMS: dict[str, Callable[[int], object]] = {
 }
 
 
-def alone() -> Exchange:
-    return Exchange(Ring, RawDDPAdapter(alone=True, device="cpu"))
-
-
 def on_two_ranks(call: Call, argument: object) -> list[Any]:
     return simulate(2, lambda adapter: call(Exchange(Ring, adapter), argument))
-
-
-# ---- cost ----------------------------------------------------------------------------------------
-
-
-def count_calls(step: Callable[..., object], *arguments: object) -> int:
-    """Count the Python calls of a repeated step, including each step of a generator."""
-    calls = []
-
-    def on_event(frame: FrameType, event: str, _: object) -> None:
-        file = frame.f_code.co_filename
-        # Long messages need more exchanges, but their number doesn't grow with the items.
-        if event == "call" and file.startswith(COUNTED) and not is_in_byte_exchange(frame):
-            calls.append(frame.f_code.co_name)
-
-    step(*arguments)
-    sys.setprofile(on_event)
-    try:
-        step(*arguments)
-    finally:
-        sys.setprofile(None)
-    return len(calls)
-
-
-def is_in_byte_exchange(frame: FrameType | None) -> bool:
-    while frame is not None and not frame.f_code.co_filename.endswith("host_values.py"):
-        frame = frame.f_back
-    return frame is not None
 
 
 def assert_no_calls_per_item(call: Call, make_item: Callable[[int], object]) -> None:
@@ -122,22 +84,6 @@ def test_no_python_call_per_string_in_a_tuple_or_per_string_id() -> None:
         return gather_samples([tuple(names)], exchange, ids=ids)
 
     assert_no_calls_per_item(call, str)
-
-
-@pytest.mark.parametrize("kind", [dict, lambda state_dict: state_dict])
-def test_no_python_call_per_tensor_in_a_description(kind: Callable[[Any], Any]) -> None:
-    exchange = alone()
-
-    def round_trip(tree: object) -> None:
-        flat = flatten(tree, exchange, "test")
-        check_rows(tree, flat.spec, flat.values, exchange, "test", splits=False)
-        message = discovery.encode_tree(tree, flat)
-        incoming = discovery.decode_tree(exchange, "test", message, flat.spec)
-        unflatten(incoming.spec, flat.tensors)
-
-    models = [nn.Sequential(*[nn.Linear(1, 1) for _ in range(count)]) for count in (2, 20)]
-    few, many = (count_calls(round_trip, kind(model.state_dict())) for model in models)
-    assert few == many
 
 
 # ---- what arrives --------------------------------------------------------------------------------
@@ -212,38 +158,11 @@ def test_export_keeps_a_broadcast_size_dynamic() -> None:
     assert exported.module()(torch.ones(5)).tolist() == [5] * 5
 
 
-# ---- what's rejected -----------------------------------------------------------------------------
-
-
-class Color(enum.IntEnum):
-    RED = 1
-
-
-class Name(str):
-    __slots__ = ()
-
-
 @pytest.mark.parametrize("item", [b"a", bytearray(1), {1}, frozenset(), 1j, Color.RED, Name(), len])
 def test_other_types_are_rejected_with_their_path(item: object) -> None:
     kind = type(item).__name__
     with pytest.raises(ArgumentError, match=rf"got {kind} at tree\[1\]\['a'\]\[1\]"):
         alone().shift([0.5, {"a": (Path(), item)}])
-
-
-@pytest.mark.parametrize("key", [b"a", Color.RED, Name(), (1, frozenset())])
-def test_a_dict_with_other_keys_is_a_container(key: object) -> None:
-    assert flatten([{"a": 1, key: 2}], alone(), "test").values in ([1, 2], [2, 1])
-
-
-def test_attributes_of_a_live_object_are_checked() -> None:
-    """Since Python 3.13, these values are stored in the object rather than in its dict."""
-
-    class Sample:
-        def __init__(self) -> None:
-            self.mask = torch.ones(1)
-
-    sample = Sample()
-    assert len(flatten([vars(sample)], alone(), "test").tensors) == 1
 
 
 def test_an_ordered_dict_in_a_list_keeps_its_type() -> None:
@@ -256,48 +175,3 @@ def test_records_that_all_refer_to_their_list_are_rejected() -> None:
     rows += [{"parent": rows} for _ in range(20)]
     with pytest.raises(ArgumentError, match="If a container contains itself"):
         alone().shift(rows)
-
-
-# ---- malformed messages --------------------------------------------------------------------------
-
-
-def with_header(payload: bytes) -> bytes:
-    return struct.pack("<QI", len(payload), zlib.crc32(payload)) + payload
-
-
-def assert_malformed(message: bytes, reason: str = "") -> None:
-    match = f"test: another rank sent a malformed description: .*{reason}"
-    with pytest.raises(ExchangeError, match=match):
-        discovery.decode_values(alone(), "test", message, count=1)
-
-
-@pytest.mark.parametrize(
-    ("payload", "reason"),
-    [
-        (pickle.dumps([OrderedDict()]), "refers to collections.OrderedDict"),
-        (pickle.dumps([Path()]), "refers to pathlib"),
-        (b"(ibuiltins\nlist\n.", "refers to builtins.list"),
-        (b"\x82\x01.", "extension"),
-        (b"])R.", "not callable"),
-        (b"]K\x01aQ.", "not .*int"),  # A path that's a number.
-        (b"]}Na.", "append"),
-        (b"h\x05.", "[Mm]emo"),
-        (b"\x8e" + struct.pack("<Q", 2**62), ""),  # More bytes than any machine has.
-        (b"\x8c\x01\xff.", "utf-8"),
-        (b"\x80\x09", "protocol"),
-        (b"", "Ran out of input"),
-        (pickle.dumps({}), "a value is not"),
-        (pickle.dumps([{1}]), "a value is not"),
-        (pickle.dumps([1, 2]), "expected 1 values, got 2"),
-    ],
-)
-def test_bad_pickles_are_rejected(payload: bytes, reason: str) -> None:
-    assert_malformed(with_header(payload), reason)
-
-
-def test_damaged_messages_never_reach_the_unpickler() -> None:
-    message = discovery.encode_values([[0.5, "a"]])
-    assert_malformed(message + b".", "checksum")
-    for index, byte in enumerate(message):
-        assert_malformed(message[:index], "checksum")
-        assert_malformed(message[:index] + bytes([byte ^ 1]) + message[index + 1 :], "checksum")

@@ -18,7 +18,6 @@ from collectives.parallel import (
     context_parallel,
     to_local,
 )
-from collectives.parallel.huggingface.allowlist import is_allowlisted
 from collectives.testing import simulate
 from tests.support import accelerator
 from tests.support.context_jobs import (
@@ -186,9 +185,3 @@ def test_on_an_accelerator(name: str) -> None:
     loss, gradient = loss_and_gradient(model, {key: x.to(device) for key, x in batch.items()})
     torch.testing.assert_close(loss.cpu(), expected_loss)
     assert relative_error(exchange.all_reduce(gradient).cpu() / 3, expected) < 1e-4
-
-
-@pytest.mark.sample("mistral")
-@pytest.mark.parametrize(("model_type", "_result"), architecture_cases())
-def test_documented_architecture_is_allowlisted(model_type: str, _result: str) -> None:
-    assert is_allowlisted(small_model(model_type))  # Otherwise its layers take the slower path.

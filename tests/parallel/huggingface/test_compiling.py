@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import pickle
-import threading
 from collections.abc import Callable
 from copy import deepcopy
 from typing import Any
@@ -11,17 +9,11 @@ from typing import Any
 import pytest
 import torch
 import transformers.models.llama.modeling_llama  # noqa: F401 - Forked ranks inherit the import.
-from torch import nn
-from torch.fx import GraphModule
 
 from adapters.raw_ddp import RawDDPAdapter
-from collectives import Adapter, Exchange, Ring
-from collectives.parallel import context_parallel, remove_parallelism
-from collectives.parallel.conversion import find_conversions
-from collectives.parallel.huggingface.layers import Obstacle
-from collectives.parallel.huggingface.probe import force_eager
-from collectives.testing import simulate
-from tests.support.context_jobs import obstacles
+from collectives import Exchange, Ring
+from collectives.parallel import context_parallel
+from tests.support.compiling import LINEARS_PER_LAYER, CountingBackend, compile_model
 from tests.support.language_models import (
     Batch,
     loss_and_gradient,
@@ -31,31 +23,6 @@ from tests.support.language_models import (
 )
 
 LAYERS = 10  # This exceeds Dynamo's recompile limit.
-LINEARS_PER_LAYER = 7
-
-
-class CountingBackend:
-    """Counts the linear layers in each graph that it compiles, and those that run in its graphs."""
-
-    def __init__(self, inner: str = "eager") -> None:
-        self.inner = torch._dynamo.lookup_backend(inner)
-        self.compiled_linears: list[int] = []
-        self.executed_linears = 0
-
-    def __call__(self, graph: GraphModule, inputs: list[Any]) -> Callable[..., object]:
-        linears = sum(node.target is nn.functional.linear for node in graph.graph.nodes)
-        self.compiled_linears.append(linears)
-        compiled = self.inner(graph, inputs)
-
-        def run(*arguments: Any) -> object:
-            self.executed_linears += linears
-            return compiled(*arguments)
-
-        return run
-
-
-def compile_model(model: Any, backend: CountingBackend) -> Any:
-    return torch.compile(model, backend=backend)
 
 
 def compile_layers(model: Any, backend: CountingBackend) -> Any:
@@ -145,63 +112,3 @@ def test_other_lengths_and_evaluation_stay_compiled(rank: int) -> None:
     with torch.no_grad():
         assert relative_error(compiled.eval()(**batch).loss, original.eval()(**batch).loss) < 1e-5
     assert backend.executed_linears == linears
-
-
-@pytest.mark.matrix
-def test_layers_of_a_paused_model_stay_in_one_graph() -> None:
-    """In ``generate``, the conversion must not add graph breaks to each layer."""
-
-    def program(adapter: Adapter) -> int:
-        model = context_parallel(small_model(), Exchange(Ring, adapter))
-        backend = CountingBackend()
-        (conversion,) = find_conversions(model)
-        conversion.unsharded(compile_model(model, backend), make_batch("plain")["input_ids"])
-        return max(backend.compiled_linears)
-
-    assert simulate(1, program) == [2 * LINEARS_PER_LAYER]
-
-
-def test_checkpoint_function_is_restored_and_the_users_is_not_hidden() -> None:
-    original = small_model()
-    original.gradient_checkpointing_enable()
-    original.disable_input_require_grads()  # Its hook cannot be pickled.
-    batch = make_batch("plain")
-
-    def own_checkpoint(function: Callable[..., object], *args: object) -> object:
-        return function(*args)
-
-    def program(adapter: Adapter) -> list[Obstacle | None]:
-        model = context_parallel(deepcopy(original), Exchange(Ring, adapter))
-        first, second = model.model.layers
-        checkpoint = first._gradient_checkpointing_func
-        second._gradient_checkpointing_func = own_checkpoint
-        found = obstacles(model, lambda: model(**batch))
-        pickle.dumps(first._gradient_checkpointing_func)
-        remove_parallelism(model)
-        assert first._gradient_checkpointing_func is checkpoint
-        return found
-
-    assert simulate(2, program) == [[None, Obstacle.USER_CODE]] * 2
-
-
-def test_force_eager_ends_with_the_last_thread() -> None:
-    backend = CountingBackend()
-    compiled = torch.compile(lambda x: x + 1, backend=backend)
-    has_entered = threading.Event()
-    may_leave = threading.Event()
-
-    def stay() -> None:
-        with force_eager():
-            has_entered.set()
-            may_leave.wait()
-
-    thread = threading.Thread(target=stay, daemon=True)
-    with force_eager():
-        thread.start()
-        has_entered.wait()
-    compiled(torch.ones(1))
-    assert backend.compiled_linears == []
-    may_leave.set()
-    thread.join()
-    compiled(torch.ones(1))
-    assert backend.compiled_linears == [0]

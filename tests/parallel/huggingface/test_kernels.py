@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import pickle
 from copy import deepcopy
 from importlib import import_module
@@ -16,12 +15,8 @@ from torch import Tensor
 from collectives import Adapter, Exchange, Ring
 from collectives.parallel import (
     context_parallel,
-    full_tensor,
     remove_parallelism,
-    shard,
 )
-from collectives.parallel.huggingface import kernels
-from collectives.parallel.huggingface.requirements import MODELING_FUNCTIONS, has_assumed_parameters
 from collectives.testing import simulate
 from tests.support.context_jobs import (
     BATCHES,
@@ -34,7 +29,6 @@ from tests.support.language_models import (
     sharding_error,
     small_model,
 )
-from tests.support.sharded import gather_debug_mode
 
 
 @pytest.mark.sample("mamba2")
@@ -124,54 +118,6 @@ DEFINED_BY = {
     "rwkv_linear_attention": "rwkv",
     "RecurrentGemmaRglru._rnn_scan": "recurrent_gemma",
 }
-
-
-@pytest.mark.parametrize("name", MODELING_FUNCTIONS)
-def test_transformers_has_the_functions_and_parameters_that_we_assume(name: str) -> None:
-    function = modeling_function(DEFINED_BY[name], name)
-    unwrapped = inspect.unwrap(function, stop=lambda f: not hasattr(f, "collectives_rule"))
-    assert has_assumed_parameters(unwrapped, name)
-
-
-def test_the_rules_name_only_listed_functions_and_parameters() -> None:
-    assert {*kernels._RULES, "eager_attention_forward"} == set(MODELING_FUNCTIONS)
-    for name, head_dims, _, state_flag in kernels._SCANS:
-        assert {*head_dims, state_flag} <= set(MODELING_FUNCTIONS[name])
-
-
-def test_a_function_with_other_parameters_is_left_alone() -> None:
-    def convolve(weight: Tensor, hidden_states: Tensor) -> None: ...
-
-    namespace = {"causal_conv1d_fn": convolve}
-    kernels.intercept_kernels(namespace)
-    assert namespace["causal_conv1d_fn"] is convolve
-
-
-@pytest.mark.parametrize("by_position", [False, True])
-@pytest.mark.parametrize("name", ["causal_conv1d_fn", "mamba2_chunk_scan"])
-def test_arguments_may_be_passed_in_either_way(name: str, by_position: bool) -> None:
-    namespace = {name: modeling_function("mamba2", name)}
-    kernels.intercept_kernels(namespace)
-    torch.manual_seed(0)
-    values: list[Any] = [torch.randn(1, 4, 12), torch.randn(4, 3), torch.randn(4), "silu"]
-    token_dim = 2
-    if name == "mamba2_chunk_scan":
-        values = [torch.randn(1, 12, 4, 3), torch.rand(1, 12, 4), -torch.rand(4)]
-        values += [*torch.randn(2, 1, 12, 2, 5), 4, torch.randn(4), torch.rand(4)]
-        values += [torch.randn(1, 4, 3, 5), True, (0.0, 9.0), True]
-        token_dim = 1
-
-    def call(x: Tensor) -> Any:
-        if by_position:
-            return namespace[name](x, *values[1:])
-        return namespace[name](**dict(zip(MODELING_FUNCTIONS[name], [x, *values[1:]], strict=True)))
-
-    def program(adapter: Adapter) -> Any:
-        x = shard(values[0], Exchange(Ring, adapter), {token_dim: 0}, zigzag=True)
-        return full_tensor(call(x))
-
-    with gather_debug_mode("error", 1):
-        torch.testing.assert_close(simulate(2, program), [call(values[0])] * 2)
 
 
 @pytest.mark.parametrize("name", ["rwkv", "recurrent_gemma"])

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from copy import deepcopy
-from functools import partial
 from typing import Any
 from unittest.mock import patch
 
@@ -20,14 +18,12 @@ from collectives.parallel import (
     context_parallel,
     full_tensor,
 )
-from collectives.parallel.huggingface.layers import Obstacle
 from collectives.testing import simulate
 from tests.support.context_jobs import (
     BATCHES,
     TOKENS,
     check,
     meshes,
-    obstacles,
     rejects_gathers,
     run,
 )
@@ -174,59 +170,10 @@ def plain_call(model: Any) -> None:
     model(**BATCHES[1])
 
 
-def with_a_layer_that_mixes_tokens(model: Any) -> None:
-    for layer in model.model.layers:
-        layer.mlp.act_fn = nn.Softmax(dim=1)
-    plain_call(model)
-
-
-def with_attention_weights(model: Any) -> None:
-    model.set_attn_implementation("eager")
-    model(**BATCHES[0], output_attentions=True)
-
-
-def with_a_cache_that_stays_on(model: Any) -> None:
-    model.config.use_cache = True
-    model.model.forward.original = partial(
-        lambda f, *args, **kwargs: f(*args, **kwargs), model.model.forward.original
-    )
-    model.model(input_ids=TOKENS[0])
-
-
-def with_a_dense_mask(model: Any) -> None:
-    model(TOKENS[0], torch.ones(2, 1, 41, 41, dtype=torch.bool))
-
-
-def with_an_unknown_tensor(model: Any) -> None:
-    model(TOKENS[0], weights=torch.ones(2, 41))
-
-
 def with_a_hook(model: Any) -> None:
     for layer in model.model.layers:
         layer.mlp.up_proj.register_forward_hook(lambda *_: None)
     plain_call(model)
-
-
-@pytest.mark.parametrize(
-    ("call", "obstacle"),
-    [
-        (plain_call, None),
-        (with_a_layer_that_mixes_tokens, Obstacle.FAILED_PROBE),
-        (with_attention_weights, Obstacle.INNER_OUTPUTS),
-        (with_a_cache_that_stays_on, Obstacle.CACHE),
-        (with_a_dense_mask, Obstacle.FOREIGN_MASK),
-        (with_an_unknown_tensor, Obstacle.UNTESTED_TENSOR),
-        (with_a_hook, Obstacle.USER_CODE),
-    ],
-)
-def test_obstacles_to_local_tensors(call: Callable[[Any], None], obstacle: Obstacle | None) -> None:
-    original = small_model(num_hidden_layers=1)
-
-    def program(adapter: Adapter) -> list[Obstacle | None]:
-        model = context_parallel(deepcopy(original), Exchange(Ring, adapter))
-        return obstacles(model, partial(call, model))
-
-    assert simulate(2, program) == [[obstacle]] * 2
 
 
 def test_obstacles_are_logged(caplog: pytest.LogCaptureFixture) -> None:

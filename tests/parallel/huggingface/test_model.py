@@ -26,8 +26,6 @@ from collectives.parallel import (
     remove_parallelism,
     to_local,
 )
-from collectives.parallel.conversion import find_conversions
-from collectives.parallel.torch_internals import module_hooks
 from collectives.testing import simulate
 from tests.support.context_jobs import (
     BATCHES,
@@ -347,25 +345,6 @@ def test_packed_documents_are_separated_only_without_a_cache_as_in_transformers(
     assert sharding_error(model, batches) < 1e-5
 
 
-@pytest.mark.sample("(30, 11)-False")
-@rejects_gathers
-@pytest.mark.parametrize("use_cache", [False, True])
-@pytest.mark.parametrize("lengths", [(30, 11), (5, 0, 36)], ids=str)
-def test_a_batch_that_is_already_sharded(lengths: tuple[int, ...], use_cache: bool) -> None:
-    original = small_model(use_cache=use_cache, num_hidden_layers=1)
-    batches = [*BATCHES, BATCHES[0] | {"shift_labels": BATCHES[0]["labels"].flip(1)}]
-
-    def step(model: Any, batch: Batch) -> tuple[Tensor, Tensor]:
-        for conversion in find_conversions(model):
-            exchange = conversion.exchange
-            rows = {name: x.split(list(lengths), 1)[exchange.rank] for name, x in batch.items()}
-            batch = {name: from_local(x, exchange, {1: 0}) for name, x in rows.items()}
-            assert obstacles(model, partial(model, **batch)) == [None]
-        return loss_and_gradient(model, batch)
-
-    assert sharding_error(original, batches, len(lengths), step) < 1e-5
-
-
 def test_packed_documents_with_checkpoints_but_without_gradients() -> None:
     original = small_model(use_cache=True)
     original.gradient_checkpointing_enable()
@@ -376,43 +355,6 @@ def test_packed_documents_with_checkpoints_but_without_gradients() -> None:
         return output.loss, full_tensor(output.logits)
 
     assert sharding_error(original, BATCHES[2:], 2, step) < 1e-5
-
-
-@pytest.mark.sample("plain")
-@pytest.mark.parametrize("variant", ["plain", "lora", "checkpointing", "pickle", "deepcopy"])
-def test_nothing_remains_after_remove_parallelism(variant: str) -> None:
-    from peft import LoraConfig, get_peft_model
-
-    original = small_model(use_cache=True)
-    if variant == "lora":
-        config = LoraConfig(task_type="CAUSAL_LM", init_lora_weights=False)
-        original = get_peft_model(original, config)
-    if variant == "checkpointing":
-        original.gradient_checkpointing_enable()
-    expected = loss_and_gradient(original, BATCHES[1])
-
-    def traces(model: Any) -> list[Any]:
-        found: list[Any] = [sorted(vars(module)) for module in model.modules()]
-        return found + [len(hooks) for hooks in module_hooks(list(model.modules()))]
-
-    def program(adapter: Adapter) -> Any:
-        model = context_parallel(deepcopy(original), Exchange(Ring, adapter), fused_loss=True)
-        loss_and_gradient(model, BATCHES[1])
-        return model
-
-    model = simulate(2, program)[0]
-    if variant == "pickle":
-        model = context_parallel(remove_parallelism(model), Exchange(Ring, RawDDPAdapter()))
-        model = pickle.loads(pickle.dumps(model))
-    if variant == "deepcopy":
-        model = context_parallel(remove_parallelism(model), Exchange(Ring, RawDDPAdapter()))
-        model = deepcopy(model)
-    remove_parallelism(model)
-    assert traces(model) == traces(original)
-    assert type(model(**BATCHES[1]).logits) is Tensor
-    torch.testing.assert_close(loss_and_gradient(model, BATCHES[1]), expected, rtol=0, atol=0)
-    if variant in ("plain", "pickle", "deepcopy"):
-        assert b"collectives." not in pickle.dumps(model)
 
 
 @pytest.mark.parametrize("clone", CLONES)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import sys
 from importlib import import_module
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -13,21 +12,7 @@ from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring
 from collectives.errors import ArgumentError
 from collectives.parallel import context_parallel
-from collectives.parallel.huggingface.requirements import (
-    ACCELERATE,
-    TRANSFORMERS,
-    Library,
-    check_library,
-)
 from tests.support.language_models import make_batch, sharding_error, small_model
-
-# Only the tests check this table. Without TRL's head, trl_head.py merely loses an optimization.
-TRL = Library(
-    name="trl",
-    minimum="1.20",
-    tested="1.20",
-    names={"trl.kernels:ChunkedLogProbFunction.forward": ("hidden", "weight", "bias", "targets")},
-)
 
 
 def assert_rejected(model: Any, message: str) -> None:
@@ -39,18 +24,6 @@ def assert_rejected(model: Any, message: str) -> None:
     with pytest.raises(ArgumentError, match=pattern):
         context_parallel(model, Exchange(Ring, RawDDPAdapter(alone=True)), fused_loss=True)
     assert [vars(module) for module in model.modules()] == before
-
-
-@pytest.mark.parametrize("library", [TRANSFORMERS, ACCELERATE, TRL], ids=lambda x: x.name)
-def test_the_installed_libraries_have_all_names(library: Library) -> None:
-    pytest.importorskip(library.name)
-    check_library(library, operation="test", hint="update the table")
-
-
-@pytest.mark.parametrize("library", [TRANSFORMERS, TRL], ids=lambda x: x.name)
-def test_the_minimum_matches_pyproject(library: Library) -> None:
-    pyproject = (Path(__file__).parents[3] / "pyproject.toml").read_text()
-    assert f'{library.name} = ["{library.name}>={library.minimum}' in pyproject
 
 
 @pytest.mark.parametrize("version", ["4.57.1", "5.3.0", "5.19.0.dev0"])

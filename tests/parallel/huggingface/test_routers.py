@@ -10,13 +10,10 @@ import torch
 from torch import Tensor
 
 from collectives import Adapter, Exchange, Ring
-from collectives.errors import ArgumentError
 from collectives.parallel import (
     context_parallel,
     full_tensor,
 )
-from collectives.parallel.conversion import find_conversions
-from collectives.parallel.huggingface.routers import router_layout
 from collectives.testing import simulate
 from tests.support.context_jobs import (
     BATCHES,
@@ -85,17 +82,3 @@ def test_memory_is_divided_with_the_auxiliary_loss(kind: str) -> None:
         return saved_bytes(context_parallel(deepcopy(original), Exchange(Ring, adapter)), batch)
 
     assert max(simulate(4, program)) < 0.35 * saved_bytes(original, batch)
-
-
-def test_logits_of_an_unknown_shape_are_rejected_and_the_fix_works() -> None:
-    original = small_model("mixtral")
-
-    def program(adapter: Adapter) -> None:
-        model = context_parallel(deepcopy(original), Exchange(Ring, adapter))
-        tokens = find_conversions(model)[0].layout(12, dim=-2)  # type: ignore[attr-defined]
-        assert router_layout(torch.ones(2, 6, 4), tokens, batch_size=2) == tokens
-        with pytest.raises(ArgumentError, match=r"shape \(4, 12\) .* 2 x 6 tokens.*embedding="):
-            router_layout(torch.ones(4, 12), tokens, batch_size=2)
-
-    simulate(2, program)
-    assert sharding_error(original, BATCHES[:1], 2, router_step, embedding=True) < 1e-5

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import sys
 from copy import deepcopy
-from types import ModuleType
 from typing import Any
 
 import pytest
@@ -15,7 +13,6 @@ from torch.utils.flop_counter import FlopCounterMode
 
 from collectives import Adapter, Exchange, Ring
 from collectives.parallel import context_parallel
-from collectives.parallel.huggingface.trl_head import find_trl_head, intercept_trl_head
 from collectives.testing import simulate
 from tests.support.language_models import Batch, make_batch, sharding_error, small_model
 from tests.support.sharded import MESHES, check, gather_debug_mode, noise, run
@@ -106,17 +103,6 @@ def test_trl_head(size: int, compact: bool, monkeypatch: pytest.MonkeyPatch) -> 
     batches[2]["score_ids"] = batches[2]["input_ids"][..., None] - torch.arange(3)
     with gather_debug_mode("error"):
         assert sharding_error(model, batches, size, trl_step) < 1e-5
-
-
-def test_the_installed_trl_has_the_head() -> None:
-    kernels = pytest.importorskip("trl.kernels")
-    assert find_trl_head() is kernels.ChunkedLogProbFunction
-
-
-def test_a_missing_head_is_no_error(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(sys.modules, "trl.kernels", ModuleType("trl.kernels"))
-    assert find_trl_head() is None
-    intercept_trl_head()
 
 
 def test_trl_head_divides_the_compute() -> None:

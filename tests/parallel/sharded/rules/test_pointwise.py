@@ -2,14 +2,10 @@
 
 from __future__ import annotations
 
-from unittest import mock
-
 import pytest
 import torch
 import torch.nn.functional as F  # noqa: N812 - the conventional alias
-from torch import Tensor
 
-from collectives.parallel.sharded.rules import pointwise
 from tests.support.rules import (
     CHANNELS,
     FIELD,
@@ -58,12 +54,3 @@ def test_result_has_the_memory_format_of_single_process() -> None:
         return [y.stride() for y in results]
 
     assert on_mesh(strides, FIELD, (2,)) == [strides(lambda: FIELD)] * 2
-
-
-def test_equal_layouts_take_the_short_path() -> None:
-    def residual(x: Tensor) -> Tensor:
-        return torch.add(2 * x, x, alpha=3).relu_().clone().add_(x)
-
-    with mock.patch.object(pointwise, "localize_if_tensor", side_effect=AssertionError):
-        strides = on_mesh(lambda split: residual(split()).stride(), FIELD.mT, (2,))
-    assert strides == [residual(FIELD.mT).stride()] * 2

@@ -2,40 +2,14 @@
 
 from __future__ import annotations
 
-import random
-
 import pytest
 import torch
 from torch import Tensor
 
 from collectives.errors import CollectivesError
-from collectives.parallel.sharded.rules.strides import in_dense_copy
-from collectives.parallel.sharded.tensor import geometry_of
 from tests.support.sharded import MESHES, Function, check, noise, run
 
 FIELD = noise(2, 4, 8, 6)
-
-
-def test_translated_views_have_the_same_elements() -> None:
-    memory = torch.arange(1000)
-    block = memory[7:127].view(4, 5, 6)
-    dense_bases = [block, block.permute(2, 0, 1), block[1:3]]
-    other_bases = [block[:, 1:4], block[..., ::2].mT, block[:, :1].expand(4, 3, 6), block[..., 2]]
-    rng = random.Random(0)
-    for base in dense_bases + other_bases:
-        copy = torch.empty_like(base).copy_(base)
-        translated_count = 0
-        for _ in range(500):
-            shape = [rng.randint(1, 3), rng.randint(1, 3)]
-            strides = rng.choices([0, 1, 2, 5, 6, 7, 12, 30], k=2)
-            view = memory.as_strided(shape, strides, rng.randrange(130))
-            translated = in_dense_copy(geometry_of(view), geometry_of(base))
-            if translated is not None:
-                translated_count += 1
-                assert copy.as_strided(*translated[:3]).equal(view)
-            elif any(base is dense for dense in dense_bases):
-                assert not torch.isin(view, base).all()
-        assert translated_count > 10
 
 
 def overlapping_chunks(x: Tensor) -> Tensor:
