@@ -31,6 +31,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring, functional
+from collectives.nn import gradient_cache
 
 from ..harness import format_table, run_ranks
 from .step import BATCH_SIZE, ExchangeModel
@@ -64,7 +65,6 @@ class Ledger:
     def start(self) -> None:
         """Start recording this thread."""
         gc.disable()  # Garbage collection would run finalizers left over from earlier steps.
-        sys._getframe().f_trace_opcodes = True  # Python 3.12 needs this before settrace.
         sys.settrace(self._on_call)
 
     def stop(self) -> None:
@@ -81,6 +81,8 @@ class Ledger:
         entry = Entry(len(self._running), code.co_filename, code.co_name)
         self.entries.append(entry)
         self._running.append(entry)
+        # Unless f_trace is set first, Python doesn't report the opcodes of a function's first call.
+        frame.f_trace = self._on_event
         frame.f_trace_opcodes = True
         return self._on_event
 
@@ -122,6 +124,19 @@ def collective_job(collective: Callable[[torch.Tensor], torch.Tensor]) -> list[E
     return record(lambda: collective(x * 2).sum().backward())
 
 
+def all_gather_job() -> list[Entry]:
+    """Record an ``Exchange``'s ``all_gather``, including ``join`` and the backward pass."""
+    ring = Exchange(Ring, RawDDPAdapter())
+    x = torch.ones(128, requires_grad=True)
+    return record(lambda: ring.join(ring.all_gather(x * 2).sum()).backward())
+
+
+def gradient_cache_job() -> list[Entry]:
+    """Record the forward and backward passes of two layers, in four chunks."""
+    model = torch.nn.Sequential(torch.nn.Linear(2, 2), torch.nn.Linear(2, 2))
+    return record(lambda: gradient_cache(model, torch.ones(4, 2), chunk_size=1).sum().backward())
+
+
 def trainer_job() -> list[Entry]:
     """Record one batch of the tiny model under a Trainer with DDP."""
     warnings.simplefilter("ignore")
@@ -148,8 +163,10 @@ def trainer_job() -> list[Entry]:
 JOBS: dict[str, tuple[str, Callable[[], list[Entry]]]] = {
     "exchange": ("`exchange`, `join` and backward", exchange_job),
     "new_shape": ("the same, with a new shape", lambda: exchange_job(new_shapes=True)),
+    "method": ("`all_gather`, `join` and backward", all_gather_job),
     "all_reduce": ("`functional.all_reduce`", lambda: collective_job(functional.all_reduce)),
     "all_gather": ("`functional.all_gather`", lambda: collective_job(functional.all_gather)),
+    "gradient_cache": ("`gradient_cache`, 2 layers, 4 chunks", gradient_cache_job),
     "trainer": ("a Trainer step with one `exchange`", trainer_job),
 }
 
