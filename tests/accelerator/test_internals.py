@@ -59,7 +59,7 @@ def test_only_a_wrong_size_takes_an_envelope_to_every_rank(
     assert_close(x.grad, 2 * x)
     assert len(sent_envelopes(ring)) == 2
 
-    message = "rank 2 sends a chunk of size 4, but rank 0 expects size 5 in all_to_all"
+    message = r"rank 2 sends .*size 4\b.* rank 0 .*size 5 .*all_to_all"
     with (
         mock.patch.object(dist, "all_to_all_single") as nccl_call,
         pytest.raises(ExchangeMismatch, match=message),

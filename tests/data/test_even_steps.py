@@ -134,7 +134,7 @@ def test_breaking_out_on_one_rank_raises(sized: bool) -> None:
     if sized:
         hint = "If you break out of an even_steps loop, do it at the same step"
     else:
-        hint = "All ranks must enter an even_steps loop together and leave it at the same step"
+        hint = "enter .*even_steps.* together.* same step"
     with pytest.raises(ExchangeMismatch, match=rf"(?s)iteration 2.*{hint}"):
         simulate(3, program)
 

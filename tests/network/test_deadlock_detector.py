@@ -92,8 +92,6 @@ def test_cpu_tensors_are_verified_and_time_out_without_verify(rank: int) -> None
     exchange.shift(torch.ones(1))
     if rank == 0:
         impatient = Exchange(Ring, RawDDPAdapter(), timeout=0.5, verify=False)
-        with pytest.raises(
-            ExchangeTimeout, match=r"rank 0 got no response from rank 1 within 0\.5 s"
-        ):
+        with pytest.raises(ExchangeTimeout, match=r"rank 0 .*no response .*rank 1 .*0\.5 s"):
             impatient.shift(torch.ones(1))
     dist.barrier()

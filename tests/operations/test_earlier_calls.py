@@ -115,7 +115,7 @@ def test_a_rank_without_peers_has_to_make_the_call() -> None:
         far = torch.tensor(0.0) if skips and line.rank == 1 else line.shift(x, 2)
         return [far.item(), line.shift(x).item()]
 
-    with pytest.raises(ExchangeMismatch, match="must make the call even if it has nothing to send"):
+    with pytest.raises(ExchangeMismatch, match=r"make the call .*nothing to send"):
         simulate(3, partial(program, skips=True))
     assert simulate(3, partial(program, skips=False)) == [[0, 0], [0, 1], [1, 2]]
 

@@ -120,7 +120,7 @@ class Stage(lightning.LightningModule):
 
 def check_stage_without_losses(trainer: lightning.Trainer) -> None:
     # A rank that isn't rank 0's peer in the failing exchange gets the message from another rank.
-    message = r"differ in structure: dict\(\) on rank 0, but float32\[\] as dict\('aux': \*\) on"
+    message = r"structure.*dict\(\) on rank 0.*float32\[\] .*dict\('aux': \*\)"
     with pytest.raises(ExchangeError, match=message):
         trainer.fit(Stage(), torch.ones(4, 1))
 

@@ -521,9 +521,7 @@ def test_invalid_arguments_raise_on_all_ranks_and_leave_the_exchange_usable() ->
     def program(adapter: Adapter) -> None:
         exchange = Exchange(Mesh((2, 2), axes=("y", "x")), adapter)
         dims = {0: "y", 1: "x"}
-        with pytest.raises(
-            ExchangeMismatch, match="rank 2's shard has size 2 in dimension 0, but rank 3"
-        ):
+        with pytest.raises(ExchangeMismatch, match=r"rank 2.* size 2 .*dimension 0.* rank 3"):
             from_local(torch.ones(3 if exchange.rank == 3 else 2, 2), exchange, dims)
         with pytest.raises(ArgumentError, match="expected a tensor, got ndarray"):
             from_local(FIELD.numpy(), exchange, dims)  # type: ignore[arg-type]

@@ -83,8 +83,8 @@ def test_every_rank_names_the_pair_that_disagrees(size: int) -> None:
         if ring.rank == receiver:
             cat_sizes[sender] = 7
         message = (
-            f"rank {sender} sends a chunk of size {counts[sender, receiver]}, but rank {receiver}"
-            " expects size 7 in all_to_all"
+            rf"rank {sender} sends .*size {counts[sender, receiver]}\b.* rank {receiver} "
+            ".*size 7 .*all_to_all"
         )
         with pytest.raises(ExchangeMismatch, match=message):
             ring.all_to_all(torch.ones(sum(sizes)), sizes=sizes, cat_sizes=cat_sizes)

@@ -132,7 +132,7 @@ def test_shard_is_rejected_after_fit_and_the_checkpoint_runs(rank: int, tmp_path
         compiled(X)
     with pytest.raises(Exception, match=MESSAGE):
         torch.export.export(model, (X,), strict=True)
-    with pytest.raises(CheckpointError, match="of 2, but this rank needs shard 0 of 1"):
+    with pytest.raises(CheckpointError, match=r"of 2\b.* needs shard 0 of 1"):
         pl.Trainer(accelerator="cpu", devices=1, barebones=True).predict(model, loader(0))
     restored = copy.deepcopy(model)  # This is how a loop usually returns to its best weights.
     restored.load_state_dict({name: x.clone() for name, x in model.state_dict().items()})

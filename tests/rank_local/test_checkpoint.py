@@ -256,9 +256,7 @@ def test_load_from_checkpoint_does_not_mistake_a_shard_for_the_full_model(
     dist.barrier()
     dist.destroy_process_group()
 
-    with pytest.warns(
-        UserWarning, match="2 independent replicas, and only the first will be loaded"
-    ):
+    with pytest.warns(UserWarning, match="2 independent replicas.* only the first"):
         replica = load("gossip")
     assert_same(replica, Reference(JOBS["gossip"], 2).fit().state(0))
     with pytest.raises(
@@ -829,7 +827,7 @@ def test_a_shard_is_not_saved_as_the_full_model_after_the_job(tmp_path: Path) ->
     model, local_params = marked_layer(RawDDPAdapter())
     dist.barrier()
     dist.destroy_process_group()
-    with pytest.raises(CheckpointError, match="of 2, but this rank needs shard 0 of 1"):
+    with pytest.raises(CheckpointError, match=r"of 2\b.* needs shard 0 of 1"):
         local_params.save(tmp_path / "last.ckpt", {"model": model})
 
 

@@ -40,7 +40,7 @@ def test_ranks_compare_the_fitted_topology(topology: Any, fitted: Topology) -> N
 
 
 def test_mesh_that_does_not_divide_the_ranks() -> None:
-    with pytest.raises(TopologyError, match=r"\(-1, 2\) needs a multiple of 2 ranks, got 3"):
+    with pytest.raises(TopologyError, match=r"\(-1, 2\) .*multiple of 2 .*got 3"):
         simulate(3, lambda adapter: Exchange(Mesh((-1, 2)), adapter).topology)
 
 

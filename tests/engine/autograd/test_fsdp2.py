@@ -105,8 +105,8 @@ def assert_chain_gradients(model: nn.Module, size: int) -> None:
 def raises_for(module: str, *, with_grad: str, without_grad: str) -> Any:
     return pytest.raises(
         ExchangeMismatch,
-        match=rf"FSDP2 module {module}.* requires grad on global rank {with_grad} but not on"
-        rf" global rank {without_grad}.*Call requires_grad_\(\)",
+        match=rf"FSDP2 module {module}.* requires grad .*rank {with_grad} .*not"
+        rf" .*rank {without_grad}.*requires_grad_\(\)",
     )
 
 

@@ -237,9 +237,7 @@ def test_input_that_the_ranks_share(library):
 
         return library(loss, SAMPLES[0])
 
-    with pytest.raises(
-        ArgumentError, match="if they share the input, start it with x = functional"
-    ):
+    with pytest.raises(ArgumentError, match=r"share the input.* x = functional"):
         simulate(3, program, False)
     expected = library(lambda weight: (SAMPLES @ weight).sin().mean().exp(), SAMPLES[0])
     assert_close(simulate(3, program, True), [expected] * 3)

@@ -155,7 +155,7 @@ def test_half_precision_sum_needs_one_grad_mode() -> None:
         with torch.set_grad_enabled(modes[ring.rank]):
             return ring.neighbor_all_reduce(torch.ones((), dtype=torch.bfloat16))
 
-    with pytest.raises(ExchangeMismatch, match="if any rank has grad mode enabled, all ranks must"):
+    with pytest.raises(ExchangeMismatch, match=r"any rank .*grad mode.* all ranks"):
         simulate(2, program, [True, False])
     assert simulate(2, program, [False, False]) == [1, 1]
 

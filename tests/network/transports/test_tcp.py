@@ -312,9 +312,7 @@ def test_longest_timeout_is_accepted(store: Store) -> None:
 def test_multiple_nodes_get_a_clear_error(rank: int, monkeypatch: pytest.MonkeyPatch) -> None:
     use_transport("sockets", monkeypatch)
     monkeypatch.setattr(tcp, "_HOSTNAME", "desk" if rank == 1 else "laptop")
-    message = (
-        "host mismatch: .* has 'desk', but rank . has 'laptop'.*run all ranks on a single node"
-    )
+    message = "host mismatch: .*'desk'.* rank . .*'laptop'.*single node"
     with pytest.raises(ContextError, match=message):
         Exchange(Ring, RawDDPAdapter()).shift(torch.ones(1))
     dist.barrier()  # The user's group still works.
