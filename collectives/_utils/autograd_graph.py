@@ -28,27 +28,28 @@ def protect(roots: Iterable[Any]) -> None:
 
     Each node is visited only once, even across multiple calls.
     """
-    for _ in walk_once(roots, _EDGES):
-        pass
+    mark_new_nodes(roots, _EDGES)
 
 
-def walk_once(
+def mark_new_nodes(
     roots: Iterable[Any], marker: str, edges_of: Callable[[Any], Any] | None = None
-) -> Iterator[Any]:
-    """Like :func:`walk`, but skip the nodes that an earlier walk with this ``marker`` yielded.
+) -> list[Any]:
+    """Like :func:`walk`, but skip the nodes that an earlier call with this ``marker`` returned.
 
     We mark a node by storing its tuple of edges on it, so these tuples end up owning the last
     references to the parent nodes. That protects the nodes, because Python, unlike PyTorch, limits
     its recursion depth when freeing nested tuples.
     """
+    new_nodes = []
     stack = list(roots)
     while stack:
         node = stack.pop()
         if node is not None and marker not in node.metadata:
             edges = node.metadata[marker] = node.next_functions
-            yield node
+            new_nodes.append(node)
             for parent, _ in edges if edges_of is None else edges_of(node):
                 stack.append(parent)
+    return new_nodes
 
 
 def walk(

@@ -25,7 +25,7 @@ import torch
 from torch import Tensor
 
 from ..._protocol.plan import Spec
-from ..._utils.autograd_graph import walk_once
+from ..._utils.autograd_graph import mark_new_nodes
 from ..._utils.capture import is_capturing
 from ..._utils.torch_internals import (
     forward_ad_active,
@@ -56,7 +56,7 @@ def propagate_none_grads(ctx: Any) -> None:
     Each node in the graph is only visited once, even across repeated calls.
     """
     parents = [parent for parent, _ in ctx.next_functions]
-    for node in walk_once(parents, _VISITED, _edges_to_dense_gradients):
+    for node in mark_new_nodes(parents, _VISITED, _edges_to_dense_gradients):
         # Pass None through the identity nodes that FSDP2 and module backward hooks insert.
         if is_hook_node(node):
             node.set_materialize_grads(False)

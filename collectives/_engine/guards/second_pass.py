@@ -21,7 +21,7 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.weak import WeakIdKeyDictionary
 
-from ..._utils.autograd_graph import edges_without_tokens, walk_once
+from ..._utils.autograd_graph import edges_without_tokens, walk
 from ..._utils.reporting import rank_error, see_docs
 from ..._utils.torch_internals import active_ddp, ignored_by_ddp, is_plain_backward
 from ...errors import ExchangeError
@@ -50,8 +50,7 @@ def _reject_if_under_ddp(call: Call, node: Any) -> None:
     # Lightning runs manual_backward inside DDP's forward, and prepares DDP for each pass.
     if active_ddp() is not None or not is_plain_backward():
         return
-    nodes = walk_once([node], _VISITED, edges_without_tokens)
-    leaves = [getattr(x, "variable", None) for x in nodes]
+    leaves = [getattr(x, "variable", None) for x in walk([node], _edges_on_first_visit)]
     parameters = {x for x in leaves if isinstance(x, nn.Parameter) and x not in _without_ddp}
     if not parameters:
         return
@@ -69,6 +68,14 @@ def _reject_if_under_ddp(call: Call, node: Any) -> None:
             f" exchange.join(generator(x)). {see_docs('errors.md#multiple-backward-passes')}",
             kind=ExchangeError,
         )
+
+
+def _edges_on_first_visit(node: Any) -> list[tuple[Any, int]]:
+    # Unlike mark_new_nodes, this still finds a parameter, whose node is reused in every step.
+    if _VISITED in node.metadata:
+        return []
+    node.metadata[_VISITED] = node.next_functions  # Like autograd_graph.protect.
+    return edges_without_tokens(node)
 
 
 def _manages_any(ddp: DistributedDataParallel, parameters: set[nn.Parameter]) -> bool:

@@ -119,7 +119,7 @@ class _Watch:
             # A loss that's logged after its backward pass has a freed graph.
             if watch is self or (watch and watch._is_active()) or saved_tensors_freed(node):
                 continue
-            # Like autograd_graph.walk_once, storing the edges makes it safe to free a deep graph.
+            # Like autograd_graph.protect, storing the edges makes it safe to free a deep graph.
             node.metadata[_WATCH] = (self, node.next_functions)
             stack += [parent for parent, _ in edges_without_tokens(node)]
         # The numel() check filters out the root token, which is empty.
