@@ -139,7 +139,10 @@ def after_compiled_call(call: Call, label: Label, node: Any) -> None:
 
 
 def at_join(communicator: Communicator, loss: Tensor) -> Tensor:
-    """Run at the end of ``join`` in eager grad mode, and return ``loss`` or an alias of it."""
+    """Run at the end of ``join`` in eager grad mode, and return ``loss`` or an alias of it.
+
+    The token chain is already closed, so a caller can't recover from an error by joining again.
+    """
     if uses_fsdp2():
         loss = fsdp_order.check_in_backward(communicator, loss)
     return loss
