@@ -28,9 +28,10 @@ type MultiDiGraph = networkx.MultiDiGraph[int]
 
 type Edges = tuple[tuple[int, int], ...]
 type Weights = tuple[float, ...]
-# LightningCLI only parses a number if the annotation includes the built-in type.
-type Integer = int | SupportsIndex
-type Real = float | SupportsFloat
+# LightningCLI only parses a number if the annotation includes the built-in type. With a `type`
+# statement, its help would only show the alias's name.
+Integer = int | SupportsIndex
+Real = float | SupportsFloat
 WEIGHT_TOLERANCE = 1e-9  # The tolerance for weights that must sum to 1.
 
 

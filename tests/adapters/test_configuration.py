@@ -299,6 +299,24 @@ def test_cli_parses_topologies(
     assert cli.model.exchange._endpoint.settings.topology == expected
 
 
+@pytest.mark.slow
+def test_cli_appends_to_periodic(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("sys.argv", ["train.py"])
+    arguments = [
+        "--model.topology={shape: [-1, 2], periodic: [false]}",
+        "--model.topology.periodic+=true",
+    ]
+    defaults = {"logger": False, **QUIET}
+    cli = LightningCLI(
+        MeshModel,
+        args=arguments,
+        run=False,
+        seed_everything_default=False,
+        trainer_defaults=defaults,
+    )
+    assert cli.model.exchange._endpoint.settings.topology == Mesh((-1, 2), periodic=(False, True))
+
+
 SCRIPT = """
 from lightning.pytorch.cli import LightningCLI
 from tests.adapters.test_configuration import MeshModel
