@@ -14,6 +14,7 @@ from typing import Any
 
 from ..errors import ContextError
 from .pickling import pickled_class
+from .torch_internals import inline_or_skip
 
 
 @pickled_class("override")
@@ -26,6 +27,7 @@ class _InterceptedMethod:
         self.function = function
         self.previous = previous  # The instance attribute that we replaced, if there was one.
 
+    @inline_or_skip  # All patches share this code, so they would share a recompile limit.
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         target = self.target()
         if target is None:
