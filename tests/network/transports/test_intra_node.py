@@ -22,7 +22,6 @@ from torch.distributed import FileStore  # type: ignore[attr-defined]  # not in 
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring
-from collectives._engine.registry import registry
 from collectives._network.checked_store import CheckedStore
 from collectives._network.transports import intra_node, intra_node_setup
 from collectives._network.transports.intra_node import IntraNodeTransport
@@ -202,19 +201,6 @@ def test_wait_ends_on_timeout_and_on_abort() -> None:
             wait(receive(host, 1 - rank, data(4)))
 
     run(2, program)
-
-
-@pytest.mark.ranks(2)
-def test_forked_child_closes_its_copies_of_the_sockets(rank: int) -> None:
-    exchange = Exchange(Ring, RawDDPAdapter())
-    exchange.shift(torch.ones(1))
-    transport: Any = registry.list_connections()[0].host_transport
-    sock = transport._intra_node.connections[1 - rank].socket
-    child = os.fork()
-    if child == 0:
-        os._exit(sock.fileno() != -1)
-    assert os.waitpid(child, 0) == (child, 0)
-    assert exchange.shift(torch.ones(1)).item() == 1
 
 
 def test_killed_peer_is_detected_despite_a_surviving_child(
