@@ -1,7 +1,8 @@
 """Catches mistakes that would otherwise give a wrong result or a hang, with one file per mistake.
 
 You don't need these files to understand how an exchange works. The engine and the operations only
-import this module, and call the functions below at fixed points.
+import this module. They call the functions below at fixed points, and a few operations also call a
+check that this module re-exports.
 
 ``early_reads``       the rank is read before there's a process group
 ``partial_model``     a model that's missing shards runs on a single rank
