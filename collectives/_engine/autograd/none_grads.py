@@ -25,7 +25,6 @@ import torch
 from torch import Tensor
 
 from ..._protocol.plan import Spec
-from ..._utils.autograd_graph import mark_new_nodes
 from ..._utils.capture import is_capturing
 from ..._utils.torch_internals import (
     forward_ad_active,
@@ -43,7 +42,7 @@ from ..order import TOKEN_SHAPE
 from ..validation import are_plain
 from .derivatives import none_at
 
-_VISITED = "collectives.visited"
+_PREPARED = "collectives.prepared_for_none"
 _FILTER = "collectives.filter"
 # Our own Functions already handle None, and ZeRO stage 3 relies on the zeros from its Functions.
 _UNFILTERED = ("collectives._engine", "collectives.parallel.sharded", "deepspeed.runtime.zero")
@@ -53,27 +52,43 @@ def propagate_none_grads(ctx: Any) -> None:
     """Propagate ``None`` from an autograd node to the leaves, but give sharded parameters zeros.
 
     Call this from any ``backward`` that may return ``None`` while other ranks return a gradient.
-    Each node in the graph is only visited once, even across repeated calls.
+
+    We follow the ``None`` from node to node as the backward pass runs, and stop where it meets a
+    real gradient. So logging ``all_reduce(loss)`` doesn't cost a walk over the model.
     """
-    parents = [parent for parent, _ in ctx.next_functions]
-    for node in mark_new_nodes(parents, _VISITED, _edges_to_dense_gradients):
-        # Pass None through the identity nodes that FSDP2 and module backward hooks insert.
-        if is_hook_node(node):
-            node.set_materialize_grads(False)
-        elif is_to_local_node(node):
-            # Turn None into zeros at DTensor.to_local's node, which wraps them in a DTensor.
-            # DTensor's other Functions would fail if they were given plain zero tensors.
-            node.set_materialize_grads(True)
-        else:
-            add_filter(node)
-        leaf = getattr(node, "variable", None)
+    for parent, _ in ctx.next_functions:
+        _prepare_for_none(parent)
+
+
+def _prepare_for_none(node: Any) -> None:
+    if node is None or _PREPARED in node.metadata:
+        return
+    node.metadata[_PREPARED] = True
+    if hasattr(node, "variable"):
+        leaf = node.variable
         if isinstance(leaf, torch.nn.Parameter) and is_sharded_parameter(leaf):
             node.register_prehook(partial(_fill_none_grad, leaf))
-
-
-def _edges_to_dense_gradients(node: Any) -> Any:
+        return
+    # Pass None through the identity nodes that FSDP2 and module backward hooks insert.
+    if is_hook_node(node):
+        node.set_materialize_grads(False)
+    elif is_to_local_node(node):
+        # Turn None into zeros at DTensor.to_local's node, which wraps them in a DTensor.
+        # DTensor's other Functions would fail if they were given plain zero tensors.
+        node.set_materialize_grads(True)
+    else:
+        add_filter(node)
     # Stop at sparse embeddings. They're never sharded, and SparseAdam rejects dense zeros.
-    return () if is_sparse_embedding_node(node) else node.next_functions
+    if not is_sparse_embedding_node(node):
+        node.register_hook(_follow_none_grads)
+
+
+def _follow_none_grads(gradients: Sequence[Tensor | None], _: object = None) -> None:
+    """Prepare the nodes that the running node is about to pass ``None`` to."""
+    node: Any = running_node()
+    for gradient, (parent, _) in zip(gradients, node.next_functions, strict=True):
+        if gradient is None:
+            _prepare_for_none(parent)
 
 
 def add_filter(node: Any) -> None:
@@ -139,10 +154,7 @@ class GradientFilter:
         if self.stand_for_none(gradients):
             self.drop(range(len(gradients)))
         kept = none_at(self._dropped, gradients)
-        node: Any = running_node()
-        edges = zip(kept, node.next_functions, strict=True)
-        if any(x is None and parent is not None for x, (parent, _) in edges):
-            propagate_none_grads(node)
+        _follow_none_grads(kept)
         return tuple(kept)
 
 
