@@ -133,7 +133,7 @@ def before_compiled_call(endpoint: Endpoint, operation: str) -> None:
 def after_compiled_call(call: Call, label: Label, node: Any) -> None:
     """Run after a compiled graph's exchange in grad mode. ``node`` is the graph's autograd node."""
     skipped_backward.watch_compiled_backward(call, label, node)
-    shared_results.mark_compiled_copies(call.plan.name, node)
+    shared_results.mark_compiled_copies(call.communicator, call.plan.name, node)
 
 
 # ---- backward ------------------------------------------------------------------------------------

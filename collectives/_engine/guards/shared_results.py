@@ -20,12 +20,13 @@ from collections import defaultdict, deque
 from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Any
+from weakref import WeakSet
 
 import torch
 from torch import Tensor, nn
 from torch.autograd.graph import get_gradient_edge
 
-from ..._utils.autograd_graph import edges_without_tokens, protect
+from ..._utils.autograd_graph import edges_without_tokens
 from ..._utils.reporting import rank_error, see_docs
 from ..._utils.torch_internals import (
     backward_pass_id,
@@ -40,10 +41,13 @@ _COPYING_COLLECTIVES = ("all_reduce", "all_gather", "broadcast")  # All ranks ge
 # The ranks that have the same value, each given as its global rank minus this process's.
 type _Holders = frozenset[int]
 _LOCAL: _Holders = frozenset()  # For a value that doesn't come from a collective.
+type _Path = tuple[Any, _Holders | None, _Holders, bool]
 _COPIES = "collectives.copies"
 _SPLIT = "collectives.split"
 _COMPILED = "collectives.compiled_copies"
 _SEE_DOCS = see_docs("errors.md#same-loss")
+# The markers that a search could still find. Without this, every search would cover the model.
+_live_copies: WeakSet[Copies] = WeakSet()
 
 
 class Copies:
@@ -69,16 +73,23 @@ class Copies:
         nodes: set[Any] = {x.grad_fn for x in results if x is not None}
         for node in nodes - {None}:
             node.metadata[self._key] = self
+            if self._key == _SPLIT:
+                continue
+            _live_copies.add(self)
             # A function has no grad method that we could point to. In backward, the caller is a
             # custom Function that's recomputing its forward pass.
-            if self._key == _COPIES and self._is_chained and not inside_backward():
+            if self._is_chained and not inside_backward():
                 node.register_prehook(partial(self._check_torch_grad, set(map(id, arguments))))
+
+    def global_ranks(self) -> frozenset[int]:
+        """Return the global ranks that took part in the collective."""
+        global_ranks = self._communicator.connection.global_ranks
+        return frozenset([global_ranks[rank] for rank in self._ranks])
 
     def add_to(self, holders: _Holders) -> _Holders:
         """Return the ranks that this collective and a later one over ``holders`` span together."""
-        global_ranks = self._communicator.connection.global_ranks
-        own = global_ranks[self._communicator.rank]
-        offsets = frozenset([global_ranks[rank] - own for rank in self._ranks])
+        own = self._communicator.connection.global_ranks[self._communicator.rank]
+        offsets = frozenset([rank - own for rank in self.global_ranks()])
         if holders <= offsets or offsets <= holders:
             return holders | offsets
         # The collectives ran along different mesh axes, so together they span a subgrid. Only move
@@ -125,10 +136,11 @@ def mark_counted_once(communicator: Communicator, result: Tensor) -> None:
     mark_split(communicator, [result])
 
 
-def mark_compiled_copies(name: str, node: Any) -> None:
+def mark_compiled_copies(communicator: Communicator, name: str, node: Any) -> None:
     """Record that a compiled graph, whose inside we can't see, has the operation ``name``."""
     if name in _COPYING_COLLECTIVES:
-        node.metadata[_COMPILED] = True
+        copies = node.metadata[_COMPILED] = Copies(communicator, name, (), is_chained=False)
+        _live_copies.add(copies)
 
 
 def count_copies(
@@ -175,18 +187,22 @@ def _count_holders(
     ``same_loss``, an input that bypasses them must be a copy itself, so that path is ignored.
     """
     wanted = {get_gradient_edge(x).node for x in inputs}
-    if not wanted:
+    groups = {copies.global_ranks() for copies in _live_copies}
+    if not wanted or not (same_loss or any(len(ranks) != 1 for ranks in groups)):
         return set()
     by_input: defaultdict[object, set[_Holders | None]] = defaultdict(set)
     seen = set()
-    num_local = 0
+    not_local = set(wanted)
     for node, holders in _trace(outputs):
         seen.add(holders)
+        if holders != _LOCAL and len(groups) == 1 and not by_input:
+            break  # All remaining paths have these holders, whichever inputs they lead to.
         if node not in wanted or (same_loss and holders == _LOCAL):
             continue
         by_input[node].add(holders)
-        num_local += holders == _LOCAL
-        if num_local == len(wanted):
+        if holders == _LOCAL:
+            not_local.discard(node)
+        if not not_local:
             break
     if by_input:
         return set(map(_count_common, by_input.values()))
@@ -203,16 +219,16 @@ def _count_common(paths: set[Any]) -> int | None:
 def _trace(outputs: Sequence[Tensor]) -> Iterator[tuple[Any, _Holders | None]]:
     """Yield the nodes behind ``outputs``, each with the ranks that share what a path makes of it.
 
-    The search is breadth-first, so it finds the inputs of a long rollout's last step early.
+    The paths that bypass the collectives come first. The search is breadth-first, so it finds the
+    inputs of a long rollout's last step early.
     """
     roots = [get_gradient_edge(x).node for x in outputs if x.requires_grad]
-    protect(roots)
     # Each path also tracks the ranks that its later splits gave different results.
-    queue: deque[tuple[Any, _Holders | None, _Holders, bool]]
-    queue = deque((x, _LOCAL, _LOCAL, False) for x in roots)
+    local: deque[_Path] = deque((x, _LOCAL, _LOCAL, False) for x in roots)
+    shared: deque[_Path] = deque()
     visited = set()
-    while queue:
-        node, holders, split, is_reduced = queue.popleft()
+    while local or shared:
+        node, holders, split, is_reduced = (local or shared).popleft()
         if node is None or (node, holders, split) in visited:
             continue
         visited.add((node, holders, split))
@@ -227,6 +243,7 @@ def _trace(outputs: Sequence[Tensor]) -> Iterator[tuple[Any, _Holders | None]]:
             is_reduced |= not copies.is_gather
         if _SPLIT in node.metadata:
             split = node.metadata[_SPLIT].add_to(split)
+        queue = local if holders == _LOCAL else shared
         for parent, _ in edges_without_tokens(node):
             queue.append((parent, holders, split, is_reduced))
 
