@@ -8,7 +8,6 @@ from typing import Any
 
 from torch import Tensor
 
-from .._utils.autograd_graph import MAX_UNPROTECTED_NODES, protect
 from .._utils.reporting import Ranked, at_rank
 from .._utils.torch_internals import forward_ad_active, saved_tensors_freed
 from ..errors import ExchangeError
@@ -24,10 +23,9 @@ class GraphSearch:
 
     def __init__(self) -> None:
         self._reached: set[object] = set()
-        self._num_unprotected = 0  # The number of nodes seen since the last call to protect.
 
     def detach_freed(
-        self, where: Ranked, token: Tensor, inputs: Sequence[Tensor], *, is_on_chain: bool
+        self, where: Ranked, inputs: Sequence[Tensor], *, is_on_chain: bool
     ) -> tuple[Sequence[Tensor], bool]:
         """Return the inputs for a new autograd node, and whether all their graphs have been freed.
 
@@ -36,7 +34,6 @@ class GraphSearch:
 
         Args:
             where: This rank, for error messages.
-            token: The current end of the token chain.
             inputs: The new node's inputs.
             is_on_chain: Whether the new node will become the end of the chain.
         """
@@ -49,12 +46,6 @@ class GraphSearch:
                     freed.append(id(x))
                 elif is_on_chain:
                     self._reached |= searched
-        self._num_unprotected += len(inputs) + 1  # One node per input, plus the new node.
-        if self._num_unprotected > MAX_UNPROTECTED_NODES:
-            self._num_unprotected = 0
-            # Keep a deep graph from overflowing the stack when it's freed. Including the token also
-            # protects the graphs behind the inputs to earlier exchanges.
-            protect(x.grad_fn for x in (token, *inputs))
         if not freed:
             return inputs, False
         are_all_freed = len(freed) == sum(x.requires_grad for x in inputs)
@@ -82,7 +73,6 @@ class GraphSearch:
             edges = node.next_functions
             if not edges:
                 return visited
-            self._num_unprotected += len(edges)
             position = getattr(node, "chain_position", None)  # Our nodes' ChainPosition.
             if saved_tensors_freed(node) or (position and position.is_freed):
                 continue

@@ -20,7 +20,6 @@ from .._operations.host_values import CallKey, gather_integers
 from .._training.coordination import is_equal_across_ranks
 from .._training.ddp import needs_ddp, shared_parameters, shared_tensors
 from .._training.initial_values import tensor_checksums
-from .._utils.autograd_graph import protect
 from .._utils.reporting import RankAndSize, Ranked, at_rank, rank_error, see_docs
 from .._utils.torch_internals import (
     after_backward,
@@ -265,7 +264,6 @@ class GradHooks:
         outer = running_node()
         following = []
         if outer is not None:
-            protect([outer])
             following = [node for node, _ in outer.next_functions if node is not None]
         if not following:
             self._finish_all_that_are_due()

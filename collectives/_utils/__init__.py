@@ -1,6 +1,6 @@
 """Provides helpers that any layer of the library can import.
 
-``autograd_graph``   walks autograd graphs and prevents stack overflows when they're freed
+``autograd_graph``   walks autograd graphs
 ``call_site``        locates the user code that called the library
 ``capture``          supports code that runs during CUDA graph capture
 ``compiler``         controls how ``torch.compile`` treats a function

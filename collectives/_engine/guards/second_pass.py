@@ -71,10 +71,10 @@ def _reject_if_under_ddp(call: Call, node: Any) -> None:
 
 
 def _edges_on_first_visit(node: Any) -> list[tuple[Any, int]]:
-    # Unlike mark_new_nodes, this still finds a parameter, whose node is reused in every step.
+    # A parameter's node is reused in every step, so the walk has to yield it even if it's marked.
     if _VISITED in node.metadata:
         return []
-    node.metadata[_VISITED] = node.next_functions  # Like autograd_graph.protect.
+    node.metadata[_VISITED] = True
     return edges_without_tokens(node)
 
 

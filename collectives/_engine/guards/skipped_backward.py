@@ -10,18 +10,21 @@ are sent in both directions, skipping the exchange is usually harmless. For exam
 physics-informed neural network (PINN) sends ``u`` and then computes the local ``du/dx``. If a loss
 does use the result, its rank will run the backward exchange, so the peer must either run it too or
 raise an error.
+
+This check walks the graph behind a one-way send in every step. Any step could add a new leaf, and
+PyTorch can't list a graph's leaves or tell us when ``torch.autograd.grad`` starts. With a hook for
+the latter, we'd only have to walk the graph when it's called.
 """
 
 from __future__ import annotations
 
 import weakref
 from collections.abc import Sequence
-from contextlib import ExitStack
 from functools import partial
 from typing import Any
 
 from torch import Tensor
-from torch.utils.hooks import unserializable_hook
+from torch.utils.hooks import RemovableHandle, unserializable_hook
 
 from ..._protocol.description import Label
 from ..._utils.autograd_graph import edges_without_tokens
@@ -75,6 +78,11 @@ def _needs_watch(call: Call, receives: Sequence[int], *, is_one_way: bool = Fals
     return not (inside_backward() or forward_ad_active())
 
 
+def _remove_all(handles: Sequence[RemovableHandle]) -> None:
+    for handle in handles:
+        handle.remove()
+
+
 class _Watch:
     """The hooks for one exchange. They're removed when its backward runs or its graph is freed."""
 
@@ -84,11 +92,10 @@ class _Watch:
         self._call = call
         self._label = label
         self._is_chained = call.is_chained and label is not None
-        hooks = ExitStack()
-        self._remove_hooks = weakref.finalize(self, hooks.close)
         hook = unserializable_hook(partial(_Watch._check, weakref.ref(self)))
-        for x in {*sent, *self._find_leaves(roots)}:
-            hooks.callback(x.register_hook(hook).remove)
+        handles: list[RemovableHandle] = []
+        self._remove_hooks = weakref.finalize(self, _remove_all, handles)
+        handles += [x.register_hook(hook) for x in {*sent, *self._find_leaves(roots)}]
 
     def stop(self, *_: object) -> None:
         """Remove the hooks."""
@@ -113,14 +120,13 @@ class _Watch:
                 leaves.append(node.variable)
                 # Without a chain, a pipeline stage that drops the result frees its graph.
                 if not self._is_chained:
-                    node.metadata[_WATCH] = (self, ())
+                    node.metadata[_WATCH] = self
                 continue
-            watch, _ = node.metadata.get(_WATCH, (None, None))
+            watch = node.metadata.get(_WATCH)
             # A loss that's logged after its backward pass has a freed graph.
             if watch is self or (watch and watch._is_active()) or saved_tensors_freed(node):
                 continue
-            # Like autograd_graph.protect, storing the edges makes it safe to free a deep graph.
-            node.metadata[_WATCH] = (self, node.next_functions)
+            node.metadata[_WATCH] = self
             stack += [parent for parent, _ in edges_without_tokens(node)]
         # The numel() check filters out the root token, which is empty.
         return [x for x in leaves if x.requires_grad and x.numel()]

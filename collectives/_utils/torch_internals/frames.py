@@ -28,7 +28,6 @@ import torch
 from torch import Tensor, nn
 from torch.autograd.graph import Node
 
-from ..autograd_graph import protect
 from ..call_site import thread_frame
 from ..torch_version import explain_missing_names
 from . import pytree
@@ -112,7 +111,6 @@ def current_reentrant_checkpoint() -> object:
             calls_argument = any(_code_of(x) in inner_code for x in filter(callable, arguments))
             is_checkpoint = calls_argument or "run_function" in names
             if is_checkpoint and getattr(arguments[0], "next_functions", None):
-                protect(arguments[:1])
                 return arguments[0]
         inner_code.add(code)
     return None

@@ -1,6 +1,8 @@
 """No walk over a deep graph makes torch overflow its stack.
 
-A failure is usually a segmentation fault when the graph is freed, so the tests need real ranks.
+Reading a node gives it a Python object, and PyTorch frees a chain of those recursively. We rely on
+Python to limit that recursion. A failure is usually a segmentation fault when the graph is freed,
+so the tests need real ranks.
 """
 
 from __future__ import annotations

@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import gc
 import itertools
-import threading
 from collections.abc import Callable, Collection, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 from unittest import mock
 
@@ -24,7 +21,7 @@ from collectives._engine.autograd import communicate, none_grads
 from collectives._engine.guards import skipped_backward
 from collectives._engine.request import Request
 from collectives._operations import algorithms
-from collectives._utils.autograd_graph import edges_without_tokens, protect, walk
+from collectives._utils.autograd_graph import edges_without_tokens
 from collectives._utils.torch_internals import is_hook_node, saved_tensors_freed
 from collectives.errors import ExchangeMismatch
 from collectives.testing import simulate
@@ -69,49 +66,6 @@ def test_double_backward_order_does_not_depend_on_autograd_sequence_numbers(
         loss = exchange.join((grad + data).sum())
         assert torch.autograd.grad(loss, w)[0].tolist() == [7, 7]
         assert phases[-3:] == ["backward of backward", "backward", "backward"]
-
-
-WINDOWS_DEPTH = 12_000  # This is enough to overflow a stack of 1 MiB.
-
-
-def run_on_the_stack_of_windows(function: Callable[[], object]) -> None:
-    threading.stack_size(1024 * 1024)
-    with ThreadPoolExecutor(1) as pool:
-        pool.submit(function).result()
-        pool.submit(gc.collect).result()
-
-
-@pytest.mark.ranks(1)
-def test_abandoned_walk_protects_what_it_has_seen() -> None:
-    def program() -> None:
-        states = [torch.ones(1, requires_grad=True)]
-        for _ in range(WINDOWS_DEPTH):
-            states.append(-states[-1])
-        last = states[-1]
-        assert last.grad_fn in walk([torch.stack(states).grad_fn])
-        states.clear()
-
-    run_on_the_stack_of_windows(program)
-
-
-def test_protect_reads_each_node_once() -> None:
-    reads = []
-
-    class Node:
-        def __init__(self, parent: Node | None) -> None:
-            self.metadata: dict[str, object] = {}
-            self.parent = parent
-
-        @property
-        def next_functions(self) -> object:
-            reads.append(self)
-            return ((self.parent, 0),)
-
-    node = None
-    for _ in range(10):
-        node = Node(node)
-        protect([node])
-    assert len(reads) == 10
 
 
 @pytest.mark.parametrize("is_async", [False, True])
