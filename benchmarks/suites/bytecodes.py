@@ -5,6 +5,8 @@ to this count. To see where the bytecodes are spent, run this command, which pri
 every Python call in a job::
 
     python -m benchmarks.suites.bytecodes exchange
+
+If you name multiple jobs, it only prints their totals.
 """
 
 from __future__ import annotations
@@ -17,8 +19,9 @@ import os
 import platform
 import sys
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from types import FrameType
 from typing import Any
@@ -33,6 +36,7 @@ from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring, functional
 from collectives.nn import gradient_cache
 
+from .. import models
 from ..harness import format_table, run_ranks
 from .step import BATCH_SIZE, ExchangeModel
 
@@ -105,10 +109,15 @@ def record(step: Callable[[], object]) -> list[Entry]:
     return ledger.entries
 
 
+def _lengths(*, new_shapes: bool) -> Iterator[int]:
+    """Return a tensor length for each step. The recorded step always gets 128."""
+    return itertools.count(128 - WARM_UP_STEPS) if new_shapes else itertools.repeat(128)
+
+
 def exchange_job(*, new_shapes: bool = False) -> list[Entry]:
     """Record an exchange with both neighbors, including ``join`` and the backward pass."""
     ring = Exchange(Ring, RawDDPAdapter())
-    lengths = itertools.count(128 - WARM_UP_STEPS) if new_shapes else itertools.repeat(128)
+    lengths = _lengths(new_shapes=new_shapes)
 
     def step() -> None:
         y = torch.ones(next(lengths), requires_grad=True) * 2
@@ -135,6 +144,80 @@ def gradient_cache_job() -> list[Entry]:
     """Record the forward and backward passes of two layers, in four chunks."""
     model = torch.nn.Sequential(torch.nn.Linear(2, 2), torch.nn.Linear(2, 2))
     return record(lambda: gradient_cache(model, torch.ones(4, 2), chunk_size=1).sum().backward())
+
+
+def forward_exchange_job(*, new_shapes: bool = False) -> list[Entry]:
+    """Record an exchange of a tensor that doesn't require grad."""
+    ring = Exchange(Ring, RawDDPAdapter())
+    lengths = _lengths(new_shapes=new_shapes)
+
+    def step() -> object:
+        x = torch.ones(next(lengths))
+        return ring.exchange(to_left=x, to_right=x)
+
+    return record(step)
+
+
+def forward_job(call: Callable[[Exchange, torch.Tensor], object]) -> list[Entry]:
+    """Record one of an ``Exchange``'s collectives on a tensor that doesn't require grad."""
+    ring = Exchange(Ring, RawDDPAdapter())
+    x = torch.ones(128)
+    return record(lambda: call(ring, x))
+
+
+def metrics_job() -> list[Entry]:
+    """Record the mean of a dict of 20 scalars."""
+    ring = Exchange(Ring, RawDDPAdapter())
+    metrics = {f"metric {index}": torch.rand(()) for index in range(20)}
+    return record(lambda: ring.all_reduce(metrics, "mean"))
+
+
+def logged_loss_job(layers: int) -> list[Entry]:
+    """Record a step that gathers features and reduces the loss for a log without detaching it."""
+    ring = Exchange(Ring, RawDDPAdapter())
+    model = models.Bert(layers)
+    tokens = models.random_tokens()
+
+    def step() -> float:
+        features = model(tokens)
+        loss = models.similarity_loss(features, ring.all_gather(features))
+        logged = ring.all_reduce(loss, "mean")
+        ring.join(loss).backward()
+        return logged.item()
+
+    return record(step)
+
+
+def one_way_job(layers: int) -> list[Entry]:
+    """Record a step of a two-stage pipeline, where rank 0 only sends."""
+    ring = Exchange(Ring, RawDDPAdapter())
+    model = models.Bert(layers)
+    tokens = models.random_tokens()
+    like = torch.empty(models.BATCH_SIZE, models.WIDTH)
+
+    def step() -> None:
+        if ring.rank == 0:
+            ring.permute(model(tokens), [(0, 1)])
+            loss = torch.zeros(())
+        else:
+            loss = ring.permute(None, [(0, 1)], like=like).square().mean()
+        ring.join(loss).backward()
+
+    return record(step)
+
+
+def grad_job(layers: int) -> list[Entry]:
+    """Record a ``shift`` of the model's output, followed by ``Exchange.grad``."""
+    ring = Exchange(Ring, RawDDPAdapter())
+    model = models.Bert(layers)
+    weights = list(model.parameters())
+    tokens = models.random_tokens()
+
+    def step() -> object:
+        features = model(tokens)
+        return ring.grad(models.similarity_loss(features, ring.shift(features)), weights)
+
+    return record(step)
 
 
 def trainer_job() -> list[Entry]:
@@ -168,34 +251,63 @@ JOBS: dict[str, tuple[str, Callable[[], list[Entry]]]] = {
     "all_gather": ("`functional.all_gather`", lambda: collective_job(functional.all_gather)),
     "gradient_cache": ("`gradient_cache`, 2 layers, 4 chunks", gradient_cache_job),
     "trainer": ("a Trainer step with one `exchange`", trainer_job),
+    "forward_exchange": ("`exchange`, forward only", forward_exchange_job),
+    "forward_new_shape": (
+        "the same, with a new shape",
+        partial(forward_exchange_job, new_shapes=True),
+    ),
+    "forward_all_reduce": (
+        "`all_reduce`, forward only",
+        partial(forward_job, lambda ring, x: ring.all_reduce(x)),
+    ),
+    "forward_broadcast": (
+        "`broadcast`, forward only",
+        partial(forward_job, lambda ring, x: ring.broadcast(x, 0)),
+    ),
+    "forward_broadcast_same": (
+        'the same, with `shapes="same"`',
+        partial(forward_job, lambda ring, x: ring.broadcast(x, 0, shapes="same")),
+    ),
+    "metrics": ("`all_reduce` of 20 scalars, forward only", metrics_job),
+    "logged_1": ("`all_gather` and a logged loss, 1 layer", partial(logged_loss_job, 1)),
+    "logged_12": ("the same, with 12 layers", partial(logged_loss_job, 12)),
+    "one_way_1": ("a one-way send, 1 layer", partial(one_way_job, 1)),
+    "one_way_12": ("the same, with 12 layers", partial(one_way_job, 12)),
+    "grad_1": ("`shift` and `grad`, 1 layer", partial(grad_job, 1)),
+    "grad_12": ("the same, with 12 layers", partial(grad_job, 12)),
 }
 
 
-def record_on_rank(names: list[str]) -> list[list[Entry]]:
+def record_on_rank(names: Sequence[str]) -> list[list[Entry]]:
     """Run the given jobs on this rank and return the calls recorded for each."""
     return [JOBS[name][1]() for name in names]
 
 
-def report() -> str:
-    """Run all jobs and return the results table."""
-    ledgers, _ = run_ranks(2, record_on_rank, list(JOBS))
+def report(names: Sequence[str] = tuple(JOBS)) -> str:
+    """Run the given jobs and return a table of rank 0's counts."""
+    ledgers, _ = run_ranks(2, record_on_rank, names)
     rows = []
-    for (title, _), entries in zip(JOBS.values(), ledgers, strict=True):
+    for name, entries in zip(names, ledgers, strict=True):
+        title, _ = JOBS[name]
         bytecodes = sum(entry.bytecodes for entry in entries)
         files = {entry.file for entry in entries if entry.file.startswith(LIBRARY)}
-        rows.append([title, f"{bytecodes:,}", f"{len(entries):,}", str(len(files))])
-    table = format_table(["both passes", "bytecodes", "Python calls", "files of ours"], rows)
+        rows.append([f"`{name}`", title, f"{bytecodes:,}", f"{len(entries):,}", str(len(files))])
+    table = format_table(["job", "step", "bytecodes", "Python calls", "files of ours"], rows)
     versions = f"Python {platform.python_version()} and torch {torch.__version__}"
     return f"{table}\n\nCounted with {versions}."
 
 
 def main() -> None:
-    """Print the calls recorded for the job given on the command line."""
+    """Print the calls recorded for one job, or the totals for multiple jobs."""
     parser = argparse.ArgumentParser(
         prog="python -m benchmarks.suites.bytecodes", description=__doc__
     )
-    parser.add_argument("job", choices=list(JOBS))
-    (entries,), _ = run_ranks(2, record_on_rank, [parser.parse_args().job])
+    parser.add_argument("jobs", nargs="+", choices=list(JOBS))
+    names = parser.parse_args().jobs
+    if len(names) > 1:
+        print(report(names))
+        return
+    (entries,), _ = run_ranks(2, record_on_rank, names)
     for entry in entries:
         print(f"{entry.bytecodes:5}  {' ' * entry.depth}{entry.function} ({Path(entry.file).name})")
     print(f"{sum(entry.bytecodes for entry in entries):5}  in total")
