@@ -128,6 +128,18 @@ def _exchange_with_backward(exchange: Exchange) -> Steps:
     return Steps(partial(step, swap), partial(step, by_hand.Swap.apply))
 
 
+def _metrics(exchange: Exchange) -> Steps:
+    values = (torch.rand(20) + dist.get_rank()).to(device())
+    metrics = {f"metric {index}": value.clone() for index, value in enumerate(values)}
+
+    def rival() -> Sequence[Tensor]:
+        stacked = torch.stack(list(metrics.values()))
+        dist.all_reduce(stacked, dist.ReduceOp.AVG)
+        return stacked.unbind()  # These are views, whereas each of our results owns its memory.
+
+    return Steps(lambda: list(exchange.all_reduce(metrics, "mean").values()), rival)
+
+
 def _addition(exchange: Exchange) -> Steps:
     full = _random(8, 64, 64)
     sharded = shard(full, exchange, {1: "ring"})
@@ -376,6 +388,7 @@ _RESNET_MODULE = "transformers.models.resnet.modeling_resnet"
 JOBS = {
     "exchange": Job("`exchange`, 4 KiB, forward only", 8, _exchange),
     "exchange_backward": Job("`exchange`, 4 KiB", 8, _exchange_with_backward),
+    "metrics": Job("`all_reduce`, 20 metrics, forward only", 8, _metrics),
     "ring": Job("`ring_attention`, causal zigzag", 8, _ring_attention),
     "ring_packed": Job("the same, with packed documents", 8, _packed_ring_attention),
     "ulysses": Job("Ulysses attention with `local_map`", 8, _ulysses_attention),
