@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 
+import torch
 import torch.distributed as dist
 from torch import Tensor
 
 Messages = Collection[tuple[int, Tensor]]  # (peer, contiguous tensor) pairs.
+
+# From this size on, an all-reduce on more than two ranks has each rank sum just one chunk.
+_MIN_CHUNKED_BYTES = 2**19
 
 
 def post(*, sends: Messages = (), receives: Messages = (), tag: int = 0) -> list[dist.Work]:
@@ -50,12 +54,37 @@ def all_gather(x: Tensor, lengths: Sequence[int] | None = None, tag: int = 0) ->
     return result
 
 
-def reduce_scatter(x: Tensor) -> Tensor:
-    """Sum ``x`` across all ranks and return this rank's chunk of the result."""
-    chunks = x.chunk(dist.get_world_size())
+def reduce_scatter(x: Tensor, lengths: Sequence[int] | None = None) -> Tensor:
+    """Sum ``x`` across all ranks and return this rank's chunk. By default, the chunks are equal."""
+    chunks = x.chunk(dist.get_world_size()) if lengths is None else x.split_with_sizes(lengths)
     total = chunks[dist.get_rank()]
     receives = [(peer, total.new_empty(total.shape)) for peer in peers()]
     wait_for(post(sends=[(peer, chunks[peer]) for peer, _ in receives], receives=receives))
     for _, received in receives:
         total = received.add_(total)
     return total
+
+
+def start_all_reduce(x: Tensor) -> Callable[[], Tensor]:
+    """Start sending ``x`` to every rank, and return a function that waits for the sum."""
+    receives = [(peer, torch.empty_like(x)) for peer in peers()]
+    works = post(sends=[(peer, x) for peer, _ in receives], receives=receives)
+
+    def wait() -> Tensor:
+        wait_for(works)
+        terms = [received for _, received in receives]
+        total = terms[0]
+        terms.insert(dist.get_rank(), x)  # Add in rank order, so that all ranks round the same way.
+        torch.add(terms[0], terms[1], out=total)
+        for term in terms[2:]:
+            total.add_(term)
+        return total
+
+    return wait
+
+
+def all_reduce(x: Tensor) -> Tensor:
+    """Return the sum across ranks. A large tensor's length must be a multiple of the world size."""
+    if x.nbytes >= _MIN_CHUNKED_BYTES and dist.get_world_size() > 2:
+        return all_gather(reduce_scatter(x))
+    return start_all_reduce(x)()

@@ -6,19 +6,26 @@ new tensors.
 
 from __future__ import annotations
 
+import math
+import os
+import sys
 from collections.abc import Callable, Mapping, Sequence
-from functools import partial
+from functools import cache, partial
+from statistics import fmean
 from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
+from torch.nn.functional import softplus
 
 from . import messages
 from .direct import Map, differentiable
 
 # PyTorch's type stub wrongly says that this returns None.
 _split_and_copy: Callable[..., Any] = torch.split_with_sizes_copy
+
+_MAX_SMALL_BYTES = 2**18
 
 # ---- Neighbors -----------------------------------------------------------------------------------
 
@@ -31,6 +38,18 @@ def start_shift(outgoing: Tensor, incoming: Tensor, offset: int = 1) -> list[dis
         sends=[((rank + offset) % size, outgoing)],
         receives=[((rank - offset) % size, incoming)],
     )
+
+
+def send(x: Tensor, dst: int) -> None:
+    """Send a tensor to one rank."""
+    messages.wait_for(messages.post(sends=[(dst, x.contiguous())]))
+
+
+def receive(like: Tensor, src: int) -> Tensor:
+    """Receive a tensor with the same shape as ``like`` from one rank."""
+    result = like.new_empty(like.shape)
+    messages.wait_for(messages.post(receives=[(src, result)]))
+    return result
 
 
 def shift(x: Tensor, offset: int = 1, shape: Sequence[int] | None = None) -> Tensor:
@@ -59,16 +78,75 @@ shift_with_grad = differentiable(shift, adjoint=partial(shift, offset=-1))
 # ---- Collectives ---------------------------------------------------------------------------------
 
 
+@cache
+def _has_default_policy() -> bool:
+    return sys.platform == "linux" and os.sched_getscheduler(0) == os.SCHED_OTHER
+
+
+def _prefers_gloo(x: Tensor, lengths: Sequence[int] | None = None) -> bool:
+    """Return whether gloo's own collective is a faster choice than direct messages.
+
+    Direct messages usually win. But under Linux's default scheduling policy, gloo's thread can
+    preempt the thread that posts them and then spin on its lock, which dominates a small call.
+    """
+    is_even = lengths is None or min(lengths) == max(lengths)
+    return _has_default_policy() and x.nbytes <= _MAX_SMALL_BYTES and is_even
+
+
+def start_all_reduce(x: Tensor) -> Callable[[], Tensor]:
+    """Start summing ``x`` across ranks, and return a function that waits for the result."""
+    if not _prefers_gloo(x):
+        return messages.start_all_reduce(x)
+    total = x.clone()
+    work = dist.all_reduce(total, async_op=True)
+
+    def wait() -> Tensor:
+        work.wait()
+        return total
+
+    return wait
+
+
 def all_reduce(x: Tensor) -> Tensor:
     """Return the sum across ranks."""
-    result = x.clone()
-    dist.all_reduce(result)
+    x = x.contiguous()
+    return start_all_reduce(x)() if _prefers_gloo(x) else messages.all_reduce(x)
+
+
+def reduce_scatter(x: Tensor, lengths: Sequence[int] | None = None) -> Tensor:
+    """Return this rank's chunk of the sum across ranks. By default, the chunks are equal-sized."""
+    x = x.contiguous()
+    if not _prefers_gloo(x, lengths):
+        return messages.reduce_scatter(x, lengths)
+    result = x.new_empty(len(x) // dist.get_world_size(), *x.shape[1:])
+    dist.reduce_scatter_single(result, x)
     return result
+
+
+def all_gather(x: Tensor, lengths: Sequence[int] | None = None) -> Tensor:
+    """Concatenate the tensors from all ranks. Without ``lengths``, they must be equal-sized."""
+    if not _prefers_gloo(x, lengths):
+        return messages.all_gather(x, lengths)
+    result = x.new_empty(len(x) * dist.get_world_size(), *x.shape[1:])
+    dist.all_gather_single(result, x)
+    return result
+
+
+def all_lengths(x: Tensor) -> list[int]:
+    """Return the length of every rank's tensor."""
+    return all_gather(torch.tensor([len(x)])).tolist()
 
 
 def all_gather_any_length(x: Tensor) -> Tensor:
     """Gather the lengths and then the tensors. Direct messages avoid having to pad them."""
-    return messages.all_gather(x, messages.all_gather(torch.tensor([len(x)])).tolist())
+    return all_gather(x, all_lengths(x))
+
+
+def all_gather_any_length_with_grad(x: Tensor, lengths: Sequence[int] | None = None) -> Tensor:
+    """Like :func:`all_gather_any_length`, but differentiable. Pass ``lengths`` if they're known."""
+    lengths = lengths or all_lengths(x)
+    gather = partial(all_gather, lengths=lengths)
+    return differentiable(gather, adjoint=partial(reduce_scatter, lengths=lengths))(x)
 
 
 def all_gather_list(items: list[Any]) -> list[Any]:
@@ -116,14 +194,34 @@ def scatter(x: Tensor) -> Tensor:
     return result
 
 
-def _reduce_scatter(x: Tensor) -> Tensor:
-    return messages.reduce_scatter(x.contiguous())
-
-
 all_reduce_with_grad = differentiable(all_reduce, adjoint=all_reduce)
 all_to_all_with_grad = differentiable(all_to_all, adjoint=all_to_all)
-all_gather_with_grad = differentiable(messages.all_gather, adjoint=_reduce_scatter)
-reduce_scatter_with_grad = differentiable(_reduce_scatter, adjoint=messages.all_gather)
+all_gather_with_grad = differentiable(all_gather, adjoint=reduce_scatter)
+reduce_scatter_with_grad = differentiable(reduce_scatter, adjoint=all_gather)
+
+
+# ---- Contrastive losses, for any batch sizes -----------------------------------------------------
+
+
+def clip_loss(image: Tensor, text: Tensor, scale: Tensor) -> Tensor:
+    """Compute the CLIP loss with one matrix of logits for both directions, as the library does."""
+    lengths = all_lengths(text)
+    first = sum(lengths[: dist.get_rank()])
+    logits = scale * image @ all_gather_any_length_with_grad(text, lengths).T
+    # Each text's logits form a column, which is spread across the ranks.
+    lse_by_rank = all_gather_with_grad(logits.logsumexp(0, keepdim=True))
+    text_lse = lse_by_rank.narrow(1, first, len(text)).logsumexp(0)
+    losses = (logits.logsumexp(1) + text_lse) / 2 - logits.diagonal(first)
+    return losses.sum() / fmean(lengths)
+
+
+def siglip_loss(image: Tensor, text: Tensor, scale: Tensor, bias: Tensor) -> Tensor:
+    """Compute the sigmoid loss of the local images against the texts from all ranks."""
+    lengths = all_lengths(text)
+    logits = scale * image @ all_gather_any_length_with_grad(text, lengths).T + bias
+    logits.diagonal(sum(lengths[: dist.get_rank()])).neg_()
+    total: Tensor = softplus(logits).sum()
+    return total / fmean(lengths)
 
 
 # ---- Layouts -------------------------------------------------------------------------------------
@@ -146,10 +244,12 @@ def unflatten(flat: Tensor, like: Mapping[str, Tensor]) -> dict[str, Tensor]:
     return {key: chunk.view_as(x) for (key, x), chunk in pairs}
 
 
-def through_flat_buffer(
-    in_place: Callable[[Tensor], object], tensors: Mapping[str, Tensor]
+def broadcast_dict(
+    tensors: Mapping[str, Tensor] | None, shapes: Mapping[str, Sequence[int]]
 ) -> dict[str, Tensor]:
-    """Apply an in-place collective to many tensors in a single call."""
-    flat = flatten(tensors)
-    in_place(flat)
-    return unflatten(flat, tensors)
+    """Return rank 0's float32 tensors, using one flat buffer. The other ranks pass ``None``."""
+    sizes = [math.prod(shape) for shape in shapes.values()]
+    flat = torch.empty(sum(sizes)) if tensors is None else flatten(tensors)
+    dist.broadcast(flat, 0)
+    pairs = zip(shapes.items(), _split_and_copy(flat, sizes), strict=True)
+    return {key: chunk.view(shape) for (key, shape), chunk in pairs}

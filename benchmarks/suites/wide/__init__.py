@@ -1,8 +1,8 @@
 """Times the public features against the plain PyTorch code that a user would write instead.
 
-``job`` defines a row of the table, ``runner`` checks and times the rows, and ``table`` formats the
-results. ``pause`` finds the slowest call in a long run. The other modules define the jobs, and each
-lists them by title in ``JOBS``.
+``job`` defines a row of a table, ``runner`` checks and times the rows, and ``table`` formats the
+results. ``pause`` finds the slowest call in a long run. ``yama`` denies ``process_vm_readv`` for
+the column with Linux's defaults. The other modules define the jobs and list them by title.
 """
 
 from .runner import measure
@@ -10,5 +10,5 @@ from .table import format_results
 
 
 def report() -> str:
-    """Run every job in every setting and return the table."""
+    """Run every job in every setting and return the tables."""
     return format_results(measure())

@@ -13,7 +13,7 @@ from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Mesh
 from collectives.nn import ClipLoss, ring_attention
 
-from ...baselines import by_hand, direct, plain
+from ...baselines import direct, plain
 from ..halos import DIMS, add_halo, fold_halo
 from .job import Job, Jobs, new_shape, random_length, random_view, with_backward
 
@@ -70,7 +70,7 @@ def _clip(ring: Exchange) -> Job:
     job = Job(
         lambda step: normalize(random_view((2, *new_shape(step, 64, 128))), dim=2),
         ours=lambda features: loss(*features, scale),
-        rival=lambda features: by_hand.clip_loss(features[0], features[1], scale),
+        rival=lambda features: plain.clip_loss(features[0], features[1], scale),
     )
     return with_backward(job, ring)
 
@@ -84,7 +84,7 @@ def _attention(ring: Exchange) -> Job:
 
     job = Job(
         lambda step: random_view((3, 1, 4, *new_shape(step, 64, 32))),
-        ours=lambda qkv: ring_attention(qkv[0], qkv[1], qkv[2], ring),
+        ours=lambda qkv: ring_attention(qkv[0], qkv[1], qkv[2], ring, shapes="same"),
         rival=rival,
     )
     return with_backward(job, ring)

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 import torch
 import torch.distributed as dist
 from torch import Tensor
+from torch.utils._pytree import tree_flatten
 
 from collectives import Exchange
 
@@ -17,6 +18,7 @@ Side = Callable[[Any], object]
 Inputs = Callable[[int], Any]
 
 _POOL_SIZE = 2**21
+_TOLERANCE = 1e-4  # The two sides may add up floats in a different order.
 
 
 class Job(NamedTuple):
@@ -26,16 +28,55 @@ class Job(NamedTuple):
         inputs: Maps a step number to the argument for both sides. This call isn't timed.
         ours: The implementation that uses this library.
         rival: The implementation in plain PyTorch.
+        is_long: Whether a call takes many milliseconds, so that the row needs a larger time budget.
     """
 
     inputs: Inputs
     ours: Side
     rival: Side
+    is_long: bool = False
 
 
-Jobs = dict[
-    str, Callable[[Exchange], Job]
-]  # Each function builds a job from an Exchange on a Ring.
+class Fit(NamedTuple):
+    """The outcome of a training run.
+
+    Args:
+        starts: The time when each step started.
+        values: The results that both sides must agree on.
+    """
+
+    starts: Sequence[float]
+    values: object
+
+
+class Fits(NamedTuple):
+    """Two ways to train for a given number of steps, for frameworks that own the training loop."""
+
+    ours: Callable[[int], Fit]
+    rival: Callable[[int], Fit]
+
+
+# Each function builds a job from an Exchange on a Ring.
+Jobs = dict[str, Callable[[Exchange], Job | Fits]]
+
+
+def check_same(title: str, ours: object, rival: object) -> None:
+    """Raise an AssertionError unless two pytrees have the same structure and values."""
+    our_leaves, our_structure = tree_flatten(ours)
+    rival_leaves, rival_structure = tree_flatten(rival)
+    if our_structure != rival_structure:
+        raise AssertionError(f"{title}: the two sides returned different structures")
+    for actual, expected in zip(our_leaves, rival_leaves, strict=True):
+        if isinstance(expected, Tensor):
+            torch.testing.assert_close(
+                actual,
+                expected,
+                rtol=_TOLERANCE,
+                atol=_TOLERANCE,
+                msg=lambda details: f"{title}: {details}",
+            )
+        elif type(actual) is not type(expected) or actual != expected:
+            raise AssertionError(f"{title}: we returned {actual!r}, but the rival {expected!r}")
 
 
 def always(value: object) -> Inputs:
@@ -91,6 +132,15 @@ def _pool() -> Tensor:
 def images(layout: torch.memory_format) -> Tensor:
     """Return 4 MiB of activations."""
     return torch.randn(4, 64, 64, 64).contiguous(memory_format=layout)
+
+
+def named_weights(count: int) -> dict[str, Tensor]:
+    """Return small matrices and vectors, named like a model's parameters."""
+    weights = {}
+    for layer in range(count // 2):
+        weights[f"layers.{layer}.weight"] = torch.randn(32, 32)
+        weights[f"layers.{layer}.bias"] = torch.randn(32)
+    return weights
 
 
 def on_source[T](value: T) -> T | None:

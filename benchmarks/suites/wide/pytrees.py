@@ -13,18 +13,9 @@ from torch import Tensor
 from collectives import Exchange, gather_samples
 
 from ...baselines import plain
-from .job import Job, Jobs, always, on_source
+from .job import Job, Jobs, always, named_weights, on_source
 
 Record = dict[str, Any]
-
-
-def _weights(count: int) -> dict[str, Tensor]:
-    """Return small matrices and vectors, named like a model's parameters."""
-    weights = {}
-    for layer in range(count // 2):
-        weights[f"layers.{layer}.weight"] = torch.randn(32, 32)
-        weights[f"layers.{layer}.bias"] = torch.randn(32)
-    return weights
 
 
 def _records() -> list[Record]:
@@ -35,8 +26,10 @@ def _records() -> list[Record]:
 
 
 def _reduce_gradients(ring: Exchange) -> Job:
-    rival = partial(plain.through_flat_buffer, dist.all_reduce)
-    return Job(always(_weights(200)), ring.all_reduce, rival)
+    def rival(gradients: dict[str, Tensor]) -> object:
+        return plain.unflatten(plain.all_reduce(plain.flatten(gradients)), gradients)
+
+    return Job(always(named_weights(200)), ring.all_reduce, rival)
 
 
 def _broadcast_state_dict(ring: Exchange) -> Job:
@@ -48,23 +41,21 @@ def _broadcast_state_dict(ring: Exchange) -> Job:
         dist.broadcast(flat, 0)
         return plain.unflatten(flat, state)
 
-    return Job(always(_weights(300)), lambda state: ring.broadcast(on_source(state), 0), rival)
+    return Job(always(named_weights(300)), partial(ring.broadcast, src=0, shapes="same"), rival)
 
 
 def _broadcast_batch(ring: Exchange) -> Job:
     batch = {"tokens": torch.randint(50_000, (8, 512)), "mask": torch.rand(8, 512) < 0.9}
     return Job(
         always(batch),
-        ours=lambda batch: ring.broadcast(on_source(batch), 0),
+        ours=lambda batch: ring.broadcast(batch, 0, shapes="same"),
         rival=lambda batch: {key: plain.broadcast(x) for key, x in batch.items()},
     )
 
 
 def _reduce_float(ring: Exchange) -> Job:
     def rival(value: float) -> float:
-        total = torch.tensor(value, dtype=torch.float64)
-        dist.all_reduce(total)
-        return total.item()
+        return plain.all_reduce(torch.tensor(value, dtype=torch.float64)).item()
 
     return Job(lambda step: step + ring.rank / 4, ring.all_reduce, rival)
 
@@ -93,9 +84,8 @@ def _gather_sample_records(ring: Exchange) -> Job:
 
 def _reduce_metrics(ring: Exchange) -> Job:
     def rival(metrics: dict[str, Tensor]) -> object:
-        stacked = torch.stack(list(metrics.values()))
-        dist.all_reduce(stacked)
-        means = map(Tensor.clone, stacked.div_(ring.size).unbind())
+        totals = plain.all_reduce(torch.stack(list(metrics.values())))
+        means = map(Tensor.clone, totals.div_(ring.size).unbind())
         return dict(zip(metrics, means, strict=True))
 
     metrics = {f"metric {index}": torch.rand(()) for index in range(20)}
@@ -106,7 +96,7 @@ def _shift_weights(ring: Exchange) -> Job:
     def rival(weights: dict[str, Tensor]) -> object:
         return plain.unflatten(plain.shift(plain.flatten(weights)), weights)
 
-    return Job(always(_weights(100)), ring.shift, rival)
+    return Job(always(named_weights(100)), ring.shift, rival)
 
 
 def _broadcast_config(ring: Exchange) -> Job:

@@ -4,45 +4,79 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from itertools import count, islice
 from statistics import median
 from typing import NamedTuple
 
 import torch
 import torch.distributed as dist
-from torch import Tensor
-from torch.utils._pytree import tree_flatten
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring
 
-from ...harness import run_ranks
-from ..exchange import TRANSPORTS
-from . import changing_shapes, layers, pause, pytrees, tensors, training
-from .job import Job, Jobs, Side
+from ...harness import is_tiny, run_ranks
+from . import (
+    changing_shapes,
+    checkpoints,
+    discovery,
+    layers,
+    pause,
+    pytrees,
+    steps,
+    tensors,
+    training,
+    yama,
+)
+from .job import Fit, Fits, Job, Jobs, Side, check_same
 
-JOBS: Jobs = {
-    **tensors.JOBS,
-    **pytrees.JOBS,
-    **changing_shapes.JOBS,
-    **layers.JOBS,
-    **training.JOBS,
+# Each table has its own geometric means, so adding rows to one doesn't change the others'.
+TABLES: dict[str, Jobs] = {
+    "Single calls": {
+        **tensors.JOBS,
+        **pytrees.JOBS,
+        **changing_shapes.JOBS,
+        **layers.JOBS,
+        **training.JOBS,
+    },
+    "Single calls that discover repeated shapes": discovery.JOBS,
+    "Full steps, checkpoints and evaluation": {
+        **steps.JOBS,
+        **layers.DEEP_JOBS,
+        **checkpoints.JOBS,
+        **training.EVALUATION_JOBS,
+    },
 }
+JOBS: Jobs = {title: job for jobs in TABLES.values() for title, job in jobs.items()}
 TITLES = [*JOBS, pause.TITLE]
 
+SAME_NODE = "same node"
+OVER_GLOO = "gloo"
+LINUX_DEFAULTS = "Linux defaults"
+CONDITIONS = [SAME_NODE, OVER_GLOO, LINUX_DEFAULTS]
+
 SECONDS_PER_ROW = 0.5
+# The slower rows get these multiples of the time budget.
+_LONG_JOB_FACTOR = 3
+_FITS_FACTOR = 10
+
 _TARGET_ROUNDS = 15
-_MIN_ROUNDS = 3
+_MIN_ROUNDS = 1 if is_tiny() else 3
 _CHECKED_STEPS = 2  # The second step uses whatever the first one cached.
-_TOLERANCE = 1e-4  # The two sides may add up floats in a different order.
+_WARM_UP_STEPS = 10  # Some safeguards only run during the first few steps of a fit.
+_TIMED_STEPS = 10
 
 
 class Setting(NamedTuple):
-    """A column of the table. The transport is a key of ``TRANSPORTS``."""
+    """A column of the tables, given by the world size and one of the ``CONDITIONS``."""
 
     ranks: int
-    transport: str
+    conditions: str
+
+    def __str__(self) -> str:
+        """Return the column's heading."""
+        return f"{self.conditions}, {self.ranks} ranks"
 
 
 class Timing(NamedTuple):
@@ -59,7 +93,9 @@ class Timing(NamedTuple):
 
 Results = dict[Setting, dict[str, Timing]]
 
-SETTINGS = [Setting(ranks, transport) for transport in TRANSPORTS for ranks in (2, 4)]
+SETTINGS = [Setting(ranks, name) for name in (SAME_NODE, OVER_GLOO) for ranks in (2, 4)]
+if yama.IS_SUPPORTED:
+    SETTINGS.append(Setting(2, LINUX_DEFAULTS))
 
 
 def measure(
@@ -70,68 +106,88 @@ def measure(
     """Time the given rows in each setting, for about ``seconds`` each."""
     results = {}
     for setting in settings:
-        ranks, transport = setting
+        ranks, conditions = setting
         start = time.monotonic()
-        results[setting] = run_ranks(ranks, _measure_on_rank, titles, transport, seconds)[0]
-        print(f"  {transport}, {ranks} ranks: took {time.monotonic() - start:.0f} s", flush=True)
+        equalize = conditions != LINUX_DEFAULTS
+        by_rank = run_ranks(ranks, _measure_on_rank, titles, conditions, seconds, equalize=equalize)
+        results[setting] = by_rank[0]
+        print(f"  {setting}: took {time.monotonic() - start:.0f} s", flush=True)
     return results
 
 
-def _measure_on_rank(titles: Sequence[str], transport: str, seconds: float) -> dict[str, Timing]:
-    os.environ["COLLECTIVES_SAME_NODE"] = TRANSPORTS[transport]
+def _measure_on_rank(titles: Sequence[str], conditions: str, seconds: float) -> dict[str, Timing]:
+    os.environ["COLLECTIVES_SAME_NODE"] = "0" if conditions == OVER_GLOO else "1"
+    if conditions == LINUX_DEFAULTS:
+        yama.deny_remote_reads()
     torch.manual_seed(dist.get_rank())
     results = {}
     for title in titles:
         ring = Exchange(Ring(), RawDDPAdapter())
         if title in JOBS:
             job = JOBS[title](ring)
-            inputs = map(job.inputs, count())
-            for argument in islice(inputs, _CHECKED_STEPS):
-                check_same(title, job.ours(argument), job.rival(argument))
-            results[title] = _time_job(job, inputs, seconds)
+            if isinstance(job, Fits):
+                results[title] = _measure_fits(title, job, seconds)
+            else:
+                results[title] = _measure_job(title, job, seconds)
         elif ring.size == pause.RANKS:
             results[title] = Timing(*_slowest_rank(pause.longest_calls(ring)))
     return results
 
 
-def check_same(title: str, ours: object, rival: object) -> None:
-    """Raise an AssertionError unless two pytrees have the same structure and values."""
-    our_leaves, our_structure = tree_flatten(ours)
-    rival_leaves, rival_structure = tree_flatten(rival)
-    if our_structure != rival_structure:
-        raise AssertionError(f"{title}: the two sides returned different structures")
-    for actual, expected in zip(our_leaves, rival_leaves, strict=True):
-        if isinstance(expected, Tensor):
-            torch.testing.assert_close(
-                actual,
-                expected,
-                rtol=_TOLERANCE,
-                atol=_TOLERANCE,
-                msg=lambda details: f"{title}: {details}",
-            )
-        elif type(actual) is not type(expected) or actual != expected:
-            raise AssertionError(f"{title}: we returned {actual!r}, but the rival {expected!r}")
+def _measure_job(title: str, job: Job, seconds: float) -> Timing:
+    """Check a job, then time both sides on the same inputs and return their median rounds."""
+    inputs = map(job.inputs, count())
+    for argument in islice(inputs, _CHECKED_STEPS):
+        check_same(title, job.ours(argument), job.rival(argument))
+    if job.is_long:
+        seconds *= _LONG_JOB_FACTOR
 
-
-def _time_job(job: Job, inputs: Iterator[object], seconds: float) -> Timing:
-    """Time both sides on the same inputs in alternating order, and return their median rounds."""
     rounds: list[Timing] = []
     calls = 1
     spent = 0.0  # Computed from the slowest rank's times, so that all ranks stop together.
     while spent < seconds or len(rounds) < _MIN_ROUNDS:
         arguments = list(islice(inputs, calls))
-        if len(rounds) % 2 == 0:
-            ours = _time_side(job.ours, arguments)
-            rival = _time_side(job.rival, arguments)
-        else:
-            rival = _time_side(job.rival, arguments)
-            ours = _time_side(job.ours, arguments)
-        timing = Timing(*_slowest_rank([ours, rival]))
+        timing = _time_round(job, partial(_time_side, arguments=arguments), len(rounds))
         rounds.append(timing)
         spent += calls * sum(timing)
         calls = max(1, round(seconds / _TARGET_ROUNDS / sum(timing)))
+    return _medians(rounds)
+
+
+def _measure_fits(title: str, fits: Fits, seconds: float) -> Timing:
+    """Check a short fit, then time a new fit per side and round, and return the median rounds."""
+    check_same(title, fits.ours(_CHECKED_STEPS).values, fits.rival(_CHECKED_STEPS).values)
+    rounds: list[Timing] = []
+    spent = 0.0
+    while spent < seconds * _FITS_FACTOR or len(rounds) < _MIN_ROUNDS:
+        timing = _time_round(fits, _time_fit, len(rounds))
+        rounds.append(timing)
+        spent += (_WARM_UP_STEPS + _TIMED_STEPS) * sum(timing)
+    return _medians(rounds)
+
+
+def _time_round(job: Job | Fits, time_side: Callable[[Side], float], number: int) -> Timing:
+    """Time both sides on the slowest rank. They take turns going first."""
+    if number % 2 == 0:
+        ours = time_side(job.ours)
+        rival = time_side(job.rival)
+    else:
+        rival = time_side(job.rival)
+        ours = time_side(job.ours)
+    return Timing(*_slowest_rank([ours, rival]))
+
+
+def _medians(rounds: Sequence[Timing]) -> Timing:
     ours_by_round, rival_by_round = zip(*rounds, strict=True)
     return Timing(median(ours_by_round), median(rival_by_round))
+
+
+def _time_fit(fit: Side) -> float:
+    """Return the mean time per step, after the warm-up steps."""
+    warm_up, timed = (0, 1) if is_tiny() else (_WARM_UP_STEPS, _TIMED_STEPS)
+    result = fit(warm_up + timed + 1)  # Timing ends when the extra step starts.
+    assert isinstance(result, Fit)
+    return (result.starts[-1] - result.starts[warm_up]) / timed
 
 
 def _time_side(side: Side, arguments: Sequence[object]) -> float:

@@ -2,32 +2,32 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from statistics import geometric_mean
 
 from ...harness import format_table
 from ...timing import format_duration
-from ..exchange import OVER_GLOO, SAME_NODE
 from . import pause
-from .runner import JOBS, Results, Setting, Timing
-
-_TRANSPORT_NAMES = {SAME_NODE: "same node", OVER_GLOO: "gloo"}
+from .runner import CONDITIONS, LINUX_DEFAULTS, TABLES, Results, Setting, Timing
 
 
 def format_results(results: Results, *, show_times: bool = False) -> str:
-    """Return the table and its summary. With ``show_times``, each cell also has both times."""
+    """Return each table and its summary. With ``show_times``, each cell also has both times."""
     first_column = next(iter(results.values()))
-    titles = [title for title in first_column if title in JOBS]
     paragraphs = []
-    if titles:
-        paragraphs += [_format_rows(results, titles, show_times), _summarize(results, titles)]
-    for setting, column in results.items():
-        if pause.TITLE in column:
-            paragraphs.append(_describe_pause(setting, column[pause.TITLE]))
+    for heading, jobs in TABLES.items():
+        titles = [title for title in jobs if title in first_column]
+        if titles:
+            paragraphs += [f"### {heading}", _format_rows(results, titles, show_times)]
+            paragraphs += _summarize(results, titles)
+    pauses = [
+        _describe_pause(setting, column[pause.TITLE])
+        for setting, column in results.items()
+        if pause.TITLE in column
+    ]
+    if pauses:
+        paragraphs += ["### Pauses", *pauses]
     return "\n\n".join(paragraphs)
-
-
-def _name(setting: Setting) -> str:
-    return f"{_TRANSPORT_NAMES[setting.transport]}, {setting.ranks} ranks"
 
 
 def _format_rows(results: Results, titles: list[str], show_times: bool) -> str:
@@ -36,7 +36,7 @@ def _format_rows(results: Results, titles: list[str], show_times: bool) -> str:
     for title in titles:
         cells = [_format_cell(column[title], show_times) for column in results.values()]
         rows.append([title, format_duration(results[first][title].rival), *cells])
-    return format_table(["", f"rival, {first.ranks} ranks", *map(_name, results)], rows)
+    return format_table(["", f"rival, {first.ranks} ranks", *map(str, results)], rows)
 
 
 def _format_cell(timing: Timing, show_times: bool) -> str:
@@ -46,27 +46,37 @@ def _format_cell(timing: Timing, show_times: bool) -> str:
     return text
 
 
-def _summarize(results: Results, titles: list[str]) -> str:
+def _summarize(results: Results, titles: list[str]) -> Iterator[str]:
+    """Yield the geometric means and the worst ratio. Linux's defaults get a separate mean."""
     ratios = {
         (setting, title): column[title].ratio
         for setting, column in results.items()
         for title in titles
     }
-    means = [f"**{geometric_mean(ratios.values()):.2f}** overall"]
-    for transport, name in _TRANSPORT_NAMES.items():
-        selected = [ratio for (key, _), ratio in ratios.items() if key.transport == transport]
-        if selected:
-            means.append(f"{geometric_mean(selected):.2f} ({name})")
+    by_conditions = {
+        name: [ratio for (setting, _), ratio in ratios.items() if setting.conditions == name]
+        for name in CONDITIONS
+    }
+    with_defaults = by_conditions.pop(LINUX_DEFAULTS)
+    tuned = [ratio for selected in by_conditions.values() for ratio in selected]
+    if tuned:
+        means = [f"**{geometric_mean(tuned):.2f}** overall"]
+        for name, selected in by_conditions.items():
+            if selected:
+                means.append(f"{geometric_mean(selected):.2f} ({name})")
+        yield f"Geometric mean of the {len(tuned)} tuned ratios: {', '.join(means)}."
+    if with_defaults:
+        yield (
+            f"Geometric mean of the {len(with_defaults)} ratios with Linux's defaults:"
+            f" **{geometric_mean(with_defaults):.2f}**."
+        )
     setting, title = max(ratios, key=ratios.__getitem__)
-    return (
-        f"Geometric mean of the {len(ratios)} ratios: {', '.join(means)}.\n\n"
-        f"Worst ratio: **{ratios[setting, title]:.2f}** for {title} ({_name(setting)})."
-    )
+    yield f"Worst ratio: **{ratios[setting, title]:.2f}** for {title} ({setting})."
 
 
 def _describe_pause(setting: Setting, timing: Timing) -> str:
     return (
         f"Longest pause in {pause.STEPS:,} shifts with new shapes and a full cache"
-        f" ({_name(setting)}): **{timing.ours * 1e3:.1f} ms**, compared with"
+        f" ({setting}): **{timing.ours * 1e3:.1f} ms**, compared with"
         f" {timing.rival * 1e3:.1f} ms by hand."
     )

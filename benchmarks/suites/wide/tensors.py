@@ -1,18 +1,17 @@
-"""Jobs that send one tensor with the same shape in every step."""
+"""Jobs that send one tensor with the same shape in every step. Both sides are given that shape."""
 
 from __future__ import annotations
 
 from functools import partial
 
 import torch
-import torch.distributed as dist
 from torch import Tensor
 
 from collectives import Exchange, functional
 
 from ...baselines import messages, plain
 from ...baselines.direct import Map
-from .job import Job, Jobs, always, images, on_source, with_backward
+from .job import Job, Jobs, always, images, with_backward
 
 
 def _shift_images(ring: Exchange) -> Job:
@@ -25,22 +24,24 @@ def _shift_channels_last(ring: Exchange) -> Job:
 
 
 def _gather_images(ring: Exchange) -> Job:
-    return Job(always(images(torch.contiguous_format)), ring.all_gather, messages.all_gather)
+    ours = partial(ring.all_gather, shapes="same")
+    return Job(always(images(torch.contiguous_format)), ours, plain.all_gather)
 
 
 def _gather_channels_last(ring: Exchange) -> Job:
-    rival = partial(plain.in_channels_last, messages.all_gather)
-    return Job(always(images(torch.channels_last)), ring.all_gather, rival)
+    ours = partial(ring.all_gather, shapes="same")
+    rival = partial(plain.in_channels_last, plain.all_gather)
+    return Job(always(images(torch.channels_last)), ours, rival)
 
 
 def _broadcast_seed(ring: Exchange) -> Job:
     seed = torch.randint(2**62, (1,))
-    return Job(always(seed), lambda x: ring.broadcast(on_source(x), 0), plain.broadcast)
+    return Job(always(seed), lambda x: ring.broadcast(x, 0, shapes="same"), plain.broadcast)
 
 
 def _scatter(ring: Exchange) -> Job:
     return Job(
-        always(torch.randn(128, 128)), lambda x: ring.scatter(on_source(x), 0), plain.scatter
+        always(torch.randn(128, 128)), lambda x: ring.scatter(x, 0, shapes="same"), plain.scatter
     )
 
 
@@ -80,7 +81,9 @@ def _ring_pass(ring: Exchange) -> Job:
 
 
 def _gather(ring: Exchange) -> Job:
-    return Job(always(torch.randn(128, 128)), lambda x: ring.gather(x, 0), plain.gather)
+    return Job(
+        always(torch.randn(128, 128)), lambda x: ring.gather(x, 0, shapes="same"), plain.gather
+    )
 
 
 def _reduce_large(ring: Exchange) -> Job:
@@ -95,11 +98,9 @@ def _reduce_async(ring: Exchange) -> Job:
         return pending.wait(), product
 
     def rival(x: Tensor) -> object:
-        total = x.clone()
-        work = dist.all_reduce(total, async_op=True)
+        wait = plain.start_all_reduce(x)
         product = x @ x.T
-        work.wait()
-        return total, product
+        return wait(), product
 
     return Job(always(torch.randn(256, 256)), ours, rival)
 
@@ -126,12 +127,12 @@ JOBS: Jobs = {
         _functional, functional.all_reduce, plain.all_reduce_with_grad, 4
     ),
     "`functional.all_gather`, 64 KiB, backward": partial(
-        _functional, functional.all_gather, plain.all_gather_with_grad, 256
+        _functional, partial(functional.all_gather, shapes="same"), plain.all_gather_with_grad, 256
     ),
     "`functional.reduce_scatter`, 1 MiB, backward": partial(
         _functional, functional.reduce_scatter, plain.reduce_scatter_with_grad, 4096
     ),
     "`functional.all_to_all`, 1 MiB, backward": partial(
-        _functional, functional.all_to_all, plain.all_to_all_with_grad, 4096
+        _functional, partial(functional.all_to_all, shapes="same"), plain.all_to_all_with_grad, 4096
     ),
 }

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from copy import deepcopy
 from itertools import chain
 from pathlib import Path
@@ -17,16 +17,15 @@ from torch.nn.utils import clip_grads_with_norm_, get_total_norm
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Graph, even_steps, gather_samples, rank_local
 
-from ...baselines import messages, plain
+from ...baselines import plain
 from .job import Job, Jobs, always
 
 
 def _even_steps(ring: Exchange) -> Job:
     def rival(length: int) -> Iterator[int]:
         for batch in chain(range(length), [None]):
-            has_batch = torch.tensor(int(batch is not None))
-            dist.all_reduce(has_batch, dist.ReduceOp.MIN)
-            if batch is None or not has_batch:
+            finished_ranks = plain.all_reduce(torch.tensor(int(batch is None)))
+            if batch is None or finished_ranks:
                 return
             yield batch
 
@@ -39,15 +38,42 @@ def _even_steps(ring: Exchange) -> Job:
     )
 
 
+def _gather_sorted(ids: Sequence[Tensor], fields: Iterable[Sequence[Tensor]]) -> list[Tensor]:
+    """Gather each field's batches and sort the samples by id. The lengths are only sent once."""
+    local_ids = torch.cat(list(ids))
+    lengths = plain.all_lengths(local_ids)
+    order = plain.all_gather(local_ids, lengths).argsort()
+    gathered = [plain.all_gather(torch.cat(list(batches)), lengths) for batches in fields]
+    return [x.index_select(0, order) for x in gathered]
+
+
 def _gather_logits(ring: Exchange) -> Job:
     ids = torch.arange(ring.rank, 10_000 * ring.size, ring.size).split(250)
 
     def rival(batches: list[Tensor]) -> Tensor:
-        order = plain.all_gather_any_length(torch.cat(ids)).argsort()
-        return plain.all_gather_any_length(torch.cat(batches)).index_select(0, order)
+        return _gather_sorted(ids, [batches])[0]
 
     logits = [torch.randn(len(batch), 10) for batch in ids]
     return Job(always(logits), lambda batches: gather_samples(batches, ring, ids=list(ids)), rival)
+
+
+def _gather_dicts(ring: Exchange) -> Job:
+    batch_size = 32
+    ids = torch.arange(ring.rank, 100 * batch_size * ring.size, ring.size).split(batch_size)
+
+    def output() -> dict[str, Tensor]:
+        return {
+            "logits": torch.randn(batch_size, 10),
+            "label": torch.randint(10, (batch_size,)),
+            "loss": torch.rand(batch_size),
+        }
+
+    def rival(batches: list[dict[str, Tensor]]) -> object:
+        fields = {key: [batch[key] for batch in batches] for key in batches[0]}
+        return dict(zip(fields, _gather_sorted(ids, fields.values()), strict=True))
+
+    outputs = [output() for _ in ids]
+    return Job(always(outputs), lambda batches: gather_samples(batches, ring, ids=list(ids)), rival)
 
 
 def _model() -> nn.Sequential:
@@ -65,7 +91,7 @@ def _gossip(ring: Exchange) -> Job:
 
     def rival(_: None) -> object:
         flat = torch.cat([weight.flatten() for weight in rival_weights])
-        mean = messages.all_gather(flat[None]).sum(0).div_(ring.size)
+        mean = plain.all_gather(flat[None]).sum(0).div_(ring.size)
         chunks = mean.split([weight.numel() for weight in rival_weights])
         for weight, chunk in zip(rival_weights, chunks, strict=True):
             weight.copy_(chunk.view_as(weight))
@@ -131,3 +157,4 @@ JOBS: Jobs = {
     "`rank_local`, clip 40 gradients": _clip_gradients,
     "`rank_local`, save and load a checkpoint": _checkpoint,
 }
+EVALUATION_JOBS: Jobs = {"`gather_samples`, 100 dict batches": _gather_dicts}
