@@ -200,7 +200,9 @@ def one_way_job(layers: int) -> list[Entry]:
             ring.permute(model(tokens), [(0, 1)])
             loss = torch.zeros(())
         else:
-            loss = ring.permute(None, [(0, 1)], like=like).square().mean()
+            received = ring.permute(None, [(0, 1)], like=like)
+            assert received is not None
+            loss = received.square().mean()
         ring.join(loss).backward()
 
     return record(step)

@@ -193,7 +193,9 @@ def _pipeline(ring: Exchange) -> Job:
     def ours(x: Tensor) -> object:
         our_stage.zero_grad()
         if not is_first:
-            x = ring.permute(None, [(rank - 1, rank)], like=x)
+            received = ring.permute(None, [(rank - 1, rank)], like=x)
+            assert received is not None
+            x = received
         hidden = our_stage(x)
         if is_last:
             loss = loss_of(hidden)
