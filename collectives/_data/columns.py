@@ -106,14 +106,13 @@ class Columns:
         """Add the output for a batch or a single sample, and return how many rows it has."""
         specs = {}
         lengths = {}
-        for path, node, container in _walk(output, "", depth=1, is_batch=is_batch):
+        for path, node, container in _walk({"": output}, depth=1, is_batch=is_batch):
             if container is not None:
                 if container.unsendable:
                     flatten(output, self._exchange, NAME)  # Raises an error that includes a hint.
                 specs[path] = FieldSpec("container", type(node).__name__ + container.static)
                 continue
-            specs[path], rows = self._read_field(node, name, path, is_batch=is_batch)
-            lengths[path] = len(rows)
+            specs[path], rows, lengths[path] = self._read_field(node, name, path, is_batch=is_batch)
             self._batches[path].append(rows)
         if len(set(lengths.values())) > 1:
             problem = f"the fields of {name} have different numbers of rows: {lengths}"
@@ -148,24 +147,25 @@ class Columns:
 
     def _read_field(
         self, leaf: Any, name: str, path: str, *, is_batch: bool
-    ) -> tuple[FieldSpec, Column]:
-        """Return a field's spec and rows, skipping validation for layouts we've seen before."""
+    ) -> tuple[FieldSpec, Column, int]:
+        """Return a field's spec, rows and length. Each layout is only validated once."""
         layout = None
         if is_batch and type(leaf) is Tensor and not leaf.is_nested:
             layout = (path, leaf.shape, leaf.dtype, leaf.device, leaf.layout)
         if spec := self._tensor_specs.get(layout):
-            return spec, leaf
+            return spec, leaf, leaf.shape[0]
 
-        if is_batch and type(leaf) is list and is_value(leaf, depth=1):
-            return _to_rows(leaf, [], name + path, is_batch=True)  # Plain data can always be sent.
-        unchecked = self._select_unchecked(leaf) if type(leaf) is list else leaf
-        tensors = _checked_tensors(unchecked, name + path, self._exchange, is_batch=is_batch)
+        tensors = []
+        is_plain_list = is_batch and type(leaf) is list and is_value(leaf, depth=1)
+        if not is_plain_list:  # Plain data can always be sent.
+            unchecked = self._select_unchecked(leaf) if type(leaf) is list else leaf
+            tensors = _checked_tensors(unchecked, name + path, self._exchange, is_batch=is_batch)
         spec, rows = _to_rows(leaf, tensors, name + path, is_batch=is_batch)
         if isinstance(rows, Tensor):
             spec = spec._replace(padding=self._find_padding(path))
         if layout is not None:
             self._tensor_specs[layout] = spec
-        return spec, rows
+        return spec, rows, len(rows)
 
     def _select_unchecked(self, items: list[Any]) -> list[Any]:
         """Return the items that still need validation: those with a new or unknown layout."""
@@ -238,24 +238,24 @@ def rebuild(template: Any, columns: Mapping[str, object], path: str = "") -> Any
 
 
 def _walk(
-    node: Any, path: str, depth: int, *, is_batch: bool
+    nodes: dict[str, Any], depth: int, *, is_batch: bool
 ) -> Iterator[tuple[str, Any, Container | None]]:
     """Yield ``(path, node, contents)`` for each non-``None`` node. Columns have no contents."""
-    if node is None:
-        return
-    is_column = type(node) is Tensor or isinstance(node, list)
-    if is_batch and type(node) is tuple:
-        # default_collate may put a batch's strings in a tuple, so that counts as a column. Other
-        # tuples contain fields, but we keep a tuple of records intact so that we can reject it
-        # later.
-        is_column = is_value(node) or may_contain_records(node)
-    container = None if is_column else open_container(node)
-    yield path, node, container
-    if container is not None:
-        if depth >= MAX_DEPTH:
-            raise SampleError(*too_deep(f"output{path:.40}..."))
-        for child_path, child in _children(node, container, path).items():
-            yield from _walk(child, child_path, depth + 1, is_batch=is_batch)
+    for path, node in nodes.items():
+        if node is None:
+            continue
+        is_column = type(node) is Tensor or isinstance(node, list)
+        if is_batch and type(node) is tuple:
+            # default_collate may put a batch's strings in a tuple, so that counts as a column.
+            # Other tuples contain fields, but we keep a tuple of records intact so that we can
+            # reject it later.
+            is_column = is_value(node) or may_contain_records(node)
+        container = None if is_column else open_container(node)
+        yield path, node, container
+        if container is not None:
+            if depth >= MAX_DEPTH:
+                raise SampleError(*too_deep(f"output{path:.40}..."))
+            yield from _walk(_children(node, container, path), depth + 1, is_batch=is_batch)
 
 
 def _children(node: Any, container: Container, path: str) -> dict[str, Any]:
