@@ -5,56 +5,28 @@ For the total calls of a step, see "Python overhead" in ``benchmarks/README.md``
 
 from __future__ import annotations
 
-import gc
-import sys
 from collections.abc import Callable
-from types import FrameType
+from functools import partial
 
+import pytest
 import torch
 
 from collectives.nn import gradient_cache
-from tests.support import docs
-
-LIBRARY = (str(docs.ROOT / "adapters"), str(docs.ROOT / "collectives"))
-# The calls of a transport depend on when the peer arrives.
-TRANSPORTS = str(docs.ROOT / "collectives/_network/transports")
-WARM_UP_STEPS = 12  # Some safeguards run only in the first steps.
+from tests.support import python_calls
 
 
-class Counter:
-    """Counts the calls of the library's named functions, which no version of Python inlines."""
+@pytest.mark.parametrize("num_chunks", [1, 4])
+@pytest.mark.parametrize("make_layer", [partial(torch.nn.Linear, 2, 2), torch.nn.Tanh])
+def test_checks_of_the_gradient_cache_for_each_layer(
+    make_layer: Callable[[], torch.nn.Module], num_chunks: int
+) -> None:
+    """A layer is checked once per call. Each chunk only adds the hook and the graph's walk."""
+    rows = torch.ones(num_chunks, 2, requires_grad=True)
 
-    def __init__(self) -> None:
-        self.calls = 0
-
-    def start(self) -> None:
-        gc.disable()  # A collection would run the finalizers of earlier steps.
-        sys.setprofile(self._on_event)
-
-    def stop(self) -> None:
-        sys.setprofile(None)
-        gc.enable()
-
-    def _on_event(self, frame: FrameType, event: str, _: object) -> None:
-        file = frame.f_code.co_filename
-        is_counted = file.startswith(LIBRARY) and not file.startswith(TRANSPORTS)
-        if event == "call" and is_counted and not frame.f_code.co_name.startswith("<"):
-            self.calls += 1
-
-
-def count(step: Callable[[], object]) -> int:
-    for _ in range(WARM_UP_STEPS):
-        step()
-    counter = Counter()
-    counter.start()
-    step()
-    counter.stop()
-    return counter.calls
-
-
-def test_checks_of_the_gradient_cache_for_each_layer() -> None:
     def count_with(num_layers: int) -> int:
-        model = torch.nn.Sequential(*[torch.nn.Linear(2, 2) for _ in range(num_layers)])
-        return count(lambda: gradient_cache(model, torch.ones(4, 2), chunk_size=1).sum().backward())
+        model = torch.nn.Sequential(*[make_layer() for _ in range(num_layers)])
+        return python_calls.count(
+            lambda: gradient_cache(model, rows, chunk_size=1).sum().backward()
+        )
 
-    assert 0 < count_with(2) - count_with(1) <= 56
+    assert 0 < count_with(2) - count_with(1) <= 6 + 6 * num_chunks
