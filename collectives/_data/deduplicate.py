@@ -42,6 +42,7 @@ class RowSelection(NamedTuple):
         pairs: Has shape ``(2, duplicates)``. The index of each duplicate and of its first row,
             among the rows from all ranks.
         counts: The number of rows on each rank.
+        kept_counts: The number of rows on each rank that aren't duplicates.
     """
 
     is_first: Vector
@@ -52,6 +53,7 @@ class RowSelection(NamedTuple):
     positions: Vector
     pairs: Vector
     counts: list[int]
+    kept_counts: list[int]
 
 
 def select_rows(ids: Vector, counts: list[int], rank: int) -> RowSelection:
@@ -66,15 +68,17 @@ def select_rows(ids: Vector, counts: list[int], rank: int) -> RowSelection:
     pairs = np.stack([duplicates, firsts[positions]])
     # Duplicates aren't sent, so shift the remaining indices down to close the gaps.
     firsts -= duplicates.searchsorted(firsts)
+    duplicate_ranks = ends.searchsorted(duplicates, side="right")
     return RowSelection(
         is_first=np.split(is_first, ends)[rank],
         order=firsts,
         duplicate_ids=ids[duplicates],
-        duplicate_ranks=ends.searchsorted(duplicates, side="right"),
+        duplicate_ranks=duplicate_ranks,
         first_ranks=first_ranks,
         positions=positions,
         pairs=pairs,
         counts=counts,
+        kept_counts=(counts - np.bincount(duplicate_ranks, minlength=len(counts))).tolist(),
     )
 
 

@@ -29,7 +29,7 @@ import torch
 from torch import Tensor
 
 from .._operations.collective_call import CollectiveCall
-from .._operations.host_values import CallKey, gather_bytes
+from .._operations.host_values import CallKey, gather_bytes, gather_integers
 from .._operations.pytrees.discovery import (
     IncomingTree,
     decode_tree,
@@ -258,7 +258,7 @@ def gather_samples(
         duplicates = _take(rows, np.flatnonzero(~selection.is_first))
         if len(duplicates) > 0:
             rows = _take(rows, np.flatnonzero(selection.is_first))
-        rows = _gather(rows, exchange, dst)
+        rows = _gather(rows, exchange, dst, selection.kept_counts)
         if is_receiver:
             rows = _take(rows, selection.order)
         if should_compare:
@@ -426,7 +426,8 @@ def _find_structure(manifests: list[_SampleManifest]) -> tuple[Mapping[str, Fiel
 def _gather_ids(local_ids: Vector, manifests: list[_SampleManifest], exchange: Exchange) -> Vector:
     """Concatenate the ids from all ranks."""
     if all(manifest.has_int64_ids for manifest in manifests):
-        return _gather_tensor(torch.from_numpy(local_ids), exchange, dst=None).numpy()
+        counts = [manifest.num_rows for manifest in manifests]
+        return relay_gather(exchange, NAME, torch.from_numpy(local_ids), counts, dst=None).numpy()
     ids = _gather_list(local_ids.tolist(), exchange, dst=None)
     examples = dict(zip(map(type, ids), ids, strict=True))
     if len(examples) > 1:
@@ -460,7 +461,7 @@ def _compare_duplicates(
     comparing_ranks = selection.duplicate_ranks
     if dst is not None:
         comparing_ranks = np.full_like(comparing_ranks, dst)
-        duplicates = _gather(duplicates, exchange, dst)
+        duplicates = _gather(duplicates, exchange, dst, counts=None)
     indices = np.flatnonzero(comparing_ranks == exchange.rank)
     first_rows = _take(result, selection.positions[indices])
     matches = match_rows(duplicates, first_rows, low_precision=False)
@@ -522,17 +523,22 @@ def _take(column: Column, rows: Vector) -> Column:
     return column[index]
 
 
-def _gather(rows: Column, exchange: Exchange, dst: int | None) -> Column:
+def _gather(rows: Column, exchange: Exchange, dst: int | None, counts: list[int] | None) -> Column:
     """Concatenate the rows from all ranks. If ``dst`` is given, the other ranks get no rows."""
     if isinstance(rows, list):
         return _gather_list(rows, exchange, dst)
-    return _gather_tensor(rows, exchange, dst)
+    return _gather_tensor(rows, exchange, dst, counts)
 
 
-def _gather_tensor(rows: Tensor, exchange: Exchange, dst: int | None) -> Tensor:
+def _gather_tensor(
+    rows: Tensor, exchange: Exchange, dst: int | None, counts: list[int] | None = None
+) -> Tensor:
+    """Concatenate a tensor's rows. Passing each rank's row count saves a round on the CPU."""
     if dst is None and not rows.is_cpu:
         return exchange.all_gather(rows)  # NCCL's all-gather avoids connecting every pair of ranks.
-    return relay_gather(exchange, NAME, rows, dst)
+    if counts is None:
+        (counts,) = gather_integers(exchange, CallKey(NAME), [len(rows)])
+    return relay_gather(exchange, NAME, rows, counts, dst)
 
 
 def _gather_messages(message: bytes, exchange: Exchange, dst: int | None) -> list[bytes]:

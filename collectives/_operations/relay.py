@@ -20,18 +20,20 @@ from .._engine.autograd.communicate import communicate
 from .._engine.base import ExchangeBase
 from .._protocol.plan import Plan, Transfer
 from .._utils.precision import cat
-from .host_values import CallKey, check_allocation, gather_integers
+from .host_values import check_allocation
 from .primitives import resized
 
 
-def relay_gather(exchange: ExchangeBase, name: str, x: Tensor, dst: int | None) -> Tensor:
+def relay_gather(
+    exchange: ExchangeBase, name: str, x: Tensor, lengths: list[int], dst: int | None
+) -> Tensor:
     """Concatenate every rank's ``x`` along dim 0. Call this under ``no_grad``.
 
-    If ``dst`` is given, only that rank gets the result, and the others get an empty tensor.
+    ``lengths`` has every rank's ``len(x)``. If ``dst`` is given, only that rank gets the result,
+    and the others get an empty tensor.
     """
     rank = exchange.rank
     size = exchange.size
-    (lengths,) = gather_integers(exchange, CallKey(name), [len(x)])
     check_allocation(exchange, name, [resized(x, 0, sum(lengths))], [x.device])
 
     blocks = {rank: x.contiguous()}

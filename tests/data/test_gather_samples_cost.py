@@ -203,3 +203,15 @@ def test_records_keep_keys_that_compare_equal() -> None:
         return repr(gather_samples([records], Exchange(Ring, adapter), ids=range(3)))
 
     assert simulate(1, program) == [repr(records)]
+
+
+def test_a_tensor_column_takes_one_round_on_two_ranks() -> None:
+    def program(adapter: Adapter, num_columns: int) -> int:
+        ring = Exchange(Ring, adapter)
+        ids = torch.arange(ring.rank, 7, 2)
+        batch = {f"column_{i}": ids * i for i in range(num_columns)}
+        result = gather_samples([batch], ring, ids=[ids])
+        assert result["column_1"].tolist() == list(range(7))
+        return ring.stats()["exchanges"]
+
+    assert simulate(2, program, 5)[0] - simulate(2, program, 2)[0] == 3
