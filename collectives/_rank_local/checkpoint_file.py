@@ -28,6 +28,7 @@ from .._utils.torch_internals import pytree, state_dict_metadata, with_metadata
 from ..errors import CheckpointError
 from ..exchange import Exchange
 from .file_io import Checkpoint, Path, read_file
+from .gradients import buckets
 from .provenance import (
     FORMAT_VERSION,
     SLICE_SIZES_KEY,
@@ -48,7 +49,7 @@ type Scopes = Mapping[str, Scope]
 _SAVE = "save_checkpoint"
 _BY_RANK = "by_rank"
 _SHARD_ENTRIES = "shard_entries"  # A key in the file's metadata.
-_CHUNK_BYTES = 8 << 20
+_CHUNK_BYTES = 4 << 20  # A round contains up to twice this much.
 _load_weights = partial(deserialize, weights_only=True)
 
 
@@ -135,7 +136,7 @@ def gather_full_checkpoint(
     """Assemble the full model's checkpoint on rank 0. All ranks must call this.
 
     The other ranks first describe what they're going to send, so that rank 0 can allocate the
-    result. Rank 0 then receives their tensors one at a time, directly into the result.
+    result. Rank 0 then receives their tensors a few megabytes at a time, and copies them in.
     """
     together = partial(run_on_all_ranks, exchange, _SAVE, kind=CheckpointError)
     contribution = _Contribution(resharder, checkpoint, scopes)
@@ -304,26 +305,31 @@ def _seal_untrusted(entries: dict[Location, tuple[str, Any]]) -> list[Location]:
     return sealed
 
 
-def _chunks(tree: object) -> Iterator[Tensor]:
-    """Split a tree's large tensors into views that are small enough for rank 0 to copy."""
+def _rounds(tree: object, peer: int) -> Iterator[tuple[list[Tensor], tuple[Transfer, ...]]]:
+    """Split large tensors and group small ones, so that rank 0 can afford to copy each round."""
+    chunks: list[Tensor] = []
     for x in filter(_is_large, pytree.tree_leaves(tree)):
-        if x.numel() > 0:
-            yield from x.split(max(1, _CHUNK_BYTES * len(x) // x.nbytes))
+        if x.nbytes > _CHUNK_BYTES:
+            chunks += x.split(max(1, _CHUNK_BYTES * len(x) // x.nbytes))
+        elif x.numel() > 0:
+            chunks.append(x)
+    for bucket in buckets(dict(enumerate(chunks)), _CHUNK_BYTES):
+        yield list(bucket.values()), tuple(Transfer(peer, leaf=i) for i in range(len(bucket)))
 
 
 def _send_tensors(exchange: Exchange, tree: object) -> None:
-    plan = Plan(_SAVE, sends=(Transfer(0),), receives=())
-    for chunk in _chunks(tree):
-        communicate(exchange._endpoint, plan, [chunk.cpu()], expected=[])
+    for chunks, sends in _rounds(tree, 0):
+        plan = Plan(_SAVE, sends, receives=())
+        communicate(exchange._endpoint, plan, [x.cpu() for x in chunks], expected=[])
 
 
 def _receive_tensors(exchange: Exchange, rank: int, tree: object) -> None:
-    plan = Plan(_SAVE, sends=(), receives=(Transfer(rank),))
-    for chunk in _chunks(tree):
-        (received,) = communicate(
-            exchange._endpoint, plan, [], [spec_of(chunk)], device=chunk.device
-        )
-        chunk.copy_(received)
+    for chunks, receives in _rounds(tree, rank):
+        plan = Plan(_SAVE, sends=(), receives=receives)
+        expected = list(map(spec_of, chunks))
+        received = communicate(exchange._endpoint, plan, [], expected, device=chunks[0].device)
+        for chunk, x in zip(chunks, received, strict=True):
+            chunk.copy_(x)
 
 
 # ---- loading -------------------------------------------------------------------------------------

@@ -106,7 +106,7 @@ def average_gradients(
             grad = parameter.grad
             parameter.grad = torch.zeros_like(parameter) if grad is None else grad.to_dense()
             gradients[name] = parameter.grad
-    for bucket in _buckets(gradients):
+    for bucket in buckets(gradients):
         means = bucket
         for axis in replicas.axes:
             means = exchange.all_reduce(means, "mean", axis=axis)
@@ -134,7 +134,7 @@ def broadcast_from_first(
     exchange: Exchange, tensors: Mapping[str, Tensor], axes: Sequence[int | None] = (None,)
 ) -> None:
     """Overwrite tensors with the values from the first rank along ``axes`` (by default, rank 0)."""
-    for bucket in _buckets(tensors):
+    for bucket in buckets(tensors):
         for axis in axes:
             received = exchange.broadcast(bucket, 0, axis=axis, shapes="same")
             for name, x in bucket.items():
@@ -143,14 +143,16 @@ def broadcast_from_first(
                     x.copy_(received[name])
 
 
-def _buckets(tensors: Mapping[str, Tensor]) -> Iterator[dict[str, Tensor]]:
+def buckets[K](
+    tensors: Mapping[K, Tensor], full_bytes: int = _BUCKET_BYTES
+) -> Iterator[dict[K, Tensor]]:
     """Group tensors into buckets, so that small ones share a message without doubling memory."""
-    bucket: dict[str, Tensor] = {}
+    bucket: dict[K, Tensor] = {}
     size = 0
     for name, x in tensors.items():
         bucket[name] = x
         size += x.numel() * x.element_size()  # Sparse tensors have no nbytes.
-        if size >= _BUCKET_BYTES:
+        if size >= full_bytes:
             yield bucket
             bucket = {}
             size = 0
