@@ -261,7 +261,7 @@ class Resharder:
         shape[dim] = sum(sizes)
         full = torch.empty(shape, dtype=first.dtype, device="cpu")
         for (shard, x), destination in zip(by_shard.items(), full.split(sizes, dim), strict=True):
-            if shard == 0:
+            if shard == 0 or type(x) is not Tensor:  # A subclass arrives with its data.
                 destination.copy_(x)
             else:
                 x.set_(destination)  # Receive the slice in place, so it needs no extra memory.

@@ -126,3 +126,20 @@ def test_extra_state_keeps_its_types(tmp_path: Path) -> None:
 
     simulate(2, program)
     assert repr(read_checkpoint(tmp_path / "a")[1]["model"]["_extra_state"]) == repr(extra)
+
+
+class Subclass(Tensor):
+    pass
+
+
+def test_slices_may_be_a_tensor_subclass(tmp_path: Path) -> None:
+    def program(adapter: Adapter) -> None:
+        exchange = Exchange(Ring, adapter)
+        model = nn.Module()
+        model.register_buffer("x", torch.full((2,), 7.0 + exchange.rank).as_subclass(Subclass))
+        local_params = rank_local(model, exchange, "x", samples="own", dims={"x": 0})
+        local_params.save(tmp_path / "a", {"model": model})
+
+    with torch.serialization.safe_globals([Subclass]):
+        simulate(2, program)
+    assert torch.load(tmp_path / "a")["model"]["x"].tolist() == [7, 7, 8, 8]
