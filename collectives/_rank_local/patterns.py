@@ -10,8 +10,9 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from fnmatch import fnmatchcase
+from functools import lru_cache, partial
 from itertools import accumulate, combinations_with_replacement
 
 from .._utils.torch_internals import without_wrappers
@@ -41,6 +42,11 @@ def find_matches(index: Index, key: str) -> set[str]:
                 if fnmatchcase(name, pattern) or fnmatchcase(name, f"{pattern}.*"):
                     matches.add(pattern)
     return matches
+
+
+def matcher(patterns: Iterable[str]) -> Callable[[str], set[str]]:
+    """Return :func:`find_matches` for these patterns, with a cache. Don't modify its results."""
+    return lru_cache(maxsize=2**14)(partial(find_matches, index_patterns(patterns)))
 
 
 def paths_to(name: str) -> list[str]:

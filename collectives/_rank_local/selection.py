@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any, NamedTuple
@@ -21,7 +21,7 @@ from ..errors import ContextError
 from ..exchange import Exchange
 from ..topology._group import Group, group_along
 from ..topology.mesh import index_of_axis
-from .patterns import Index, find_matches, index_patterns
+from .patterns import find_matches, index_patterns, matcher
 from .provenance import ShardId
 
 
@@ -72,11 +72,11 @@ class Selection:
 
     def __getstate__(self) -> dict[str, Any]:
         """Leave the cached index out of pickles."""
-        return {name: value for name, value in vars(self).items() if name != "_index"}
+        return {name: value for name, value in vars(self).items() if name != "_matches"}
 
     @cached_property
-    def _index(self) -> Index:
-        return index_patterns(self.names)
+    def _matches(self) -> Callable[[str], set[str]]:
+        return matcher(self.names)
 
     @property
     def operation(self) -> str:
@@ -87,7 +87,7 @@ class Selection:
 
     def includes(self, key: str) -> bool:
         """Return whether a ``state_dict()`` or ``named_modules()`` key matches any of ``names``."""
-        return bool(find_matches(self._index, key))
+        return bool(self._matches(key))
 
     def tensors(self) -> dict[str, Tensor]:
         """Return the rank-local parameters and buffers. Tied ones appear under every name."""
@@ -104,16 +104,16 @@ class Selection:
 
     def find_dims(self) -> dict[int, int]:
         """Map the ``id`` of each sliced rank-local tensor to the dimension it's split along."""
-        matches = self._tensors_by_pattern()
+        matches = self._tensors_by_pattern(self.dims) if self.dims else {}
         by_tensor = {}
         for pattern, dim in self.dims.items():  # A later pattern takes precedence.
             for x in matches.get(pattern, []):
                 by_tensor[id(x)] = max(dim + x.dim(), 0) if dim < 0 else dim
         return by_tensor
 
-    def _tensors_by_pattern(self) -> dict[str, list[Tensor]]:
-        """Return the tensors for each pattern in ``names`` or ``dims`` that matches any."""
-        index = index_patterns([*self.names, *self.dims])
+    def _tensors_by_pattern(self, patterns: Iterable[str]) -> dict[str, list[Tensor]]:
+        """Return the rank-local tensors for each pattern that matches any."""
+        index = index_patterns(patterns)
         matches = defaultdict(list)
         for key, x in self.tensors().items():
             for pattern in find_matches(index, key):
@@ -162,10 +162,10 @@ class Selection:
         Also check that every pattern in ``names`` matches a tensor on at least one rank.
         """
         self._check_spans_job(exchange)
-        local_report = [list(self._tensors_by_pattern()), repr((self.axis, self.samples))]
+        missing = {*self.names, *self.dims}
+        local_report = [list(self._tensors_by_pattern(missing)), repr((self.axis, self.samples))]
         kind = tuple[list[str], str]
         options = []
-        missing = {*self.names, *self.dims}
         for found, option in gather_json(exchange, CallKey(self.operation), local_report, kind):
             options.append(option)
             missing.difference_update(found)
@@ -263,14 +263,14 @@ class _NamesAndPatterns(set[str]):
         return type(self), (list(self), self._patterns)
 
     @cached_property
-    def _index(self) -> Index:
-        return index_patterns(self._patterns)
+    def _matches(self) -> Callable[[str], set[str]]:
+        return matcher(self._patterns)
 
     def __contains__(self, key: object) -> bool:
         if super().__contains__(key):
             return True
         name = str(key).removeprefix("_orig_mod.")
-        return bool(find_matches(self._index, name))
+        return bool(self._matches(name))
 
 
 def _ignore_in_ddp(module: nn.Module, names: Iterable[str]) -> None:
