@@ -15,7 +15,7 @@ from .._protocol.messages import Bucket
 from .._protocol.transport import Message
 from .._utils.memory import allocate, needs_snapshot
 from .._utils.precision import cat
-from .._utils.torch_internals import is_zero_tensor
+from .._utils.torch_internals import clone_all, is_zero_tensor
 from .call import Call
 
 
@@ -93,14 +93,15 @@ def _pack(bucket: Bucket, inputs: Sequence[Tensor]) -> Tensor:
 
 
 def _unstack(bucket: Bucket, buffer: Tensor) -> list[Tensor]:
-    """Copy each tensor in a bucket into its own memory, using one op per distinct shape."""
-    unbind: Any = torch.unbind_copy  # The type stub only covers the out= overload.
+    """Copy each tensor in a bucket into its own memory."""
+    # unbind_copy is the fastest on CPUs, but on an accelerator it launches one copy per tensor.
+    unbind: Any = torch.unbind_copy if buffer.is_cpu else torch.unbind
     results: list[Tensor] = []
     # If the exchange started in inference mode, its results should be inference tensors.
     with torch.inference_mode(buffer.is_inference()):
         for flat, shape in zip(buffer.split(bucket.sizes, -1), bucket.stacks, strict=True):
             results += unbind(flat.view(bucket.rows + shape), len(bucket.rows))
-    return results
+        return results if buffer.is_cpu else clone_all(results)
 
 
 def copy_into(target: Tensor, source: Tensor) -> Tensor:

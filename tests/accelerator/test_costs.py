@@ -225,6 +225,19 @@ def test_gradients_of_extremes_connect_no_peer() -> None:
     assert (cost.rings, cost.peers) == (1, 0)
 
 
+@accelerator.ranks(2)
+def test_kernels_do_not_grow_with_the_number_of_metrics() -> None:
+    ring = Exchange(Ring(), RawDDPAdapter())
+    metrics = {f"metric{i}": torch.full((), i + 0.0, device=ring.device) for i in range(20)}
+    metrics["counts"] = torch.ones(2, 3, device=ring.device)
+    _ = ring.all_reduce(metrics)
+    before = cuda_emulator.count_kernels()
+    totals = ring.all_reduce(metrics)
+    assert cuda_emulator.count_kernels() - before == 3  # Pack, copy to NCCL's buffer, and unpack.
+    assert_close(totals, {name: 2 * x for name, x in metrics.items()})
+    assert all(x.untyped_storage().nbytes() == x.nbytes for x in totals.values())
+
+
 # ---- the axes of a mesh --------------------------------------------------------------------------
 
 

@@ -48,7 +48,7 @@ require(
     _C._TorchDispatchModeKey.FAKE _C._autograd._top_saved_tensors_default_hooks
     _C._current_autograd_node _C._current_graph_task_id _C._get_dispatch_mode
     _C._functions.AccumulateGrad._sequence_nr _C._is_fwd_grad_enabled _C._swap_tensor_impl
-    _C._will_engine_execute_node _check Tensor._base Tensor._version
+    _C._will_engine_execute_node _check _foreach_clone Tensor._base Tensor._version
     autograd.Variable._execution_engine autograd._is_checkpoint_valid
     autograd.forward_ad._current_level autograd.grad_mode._unsafe_preserve_version_counter
     distributed.distributed_c10d._world.pg_map distributed.distributed_c10d._world.pg_group_ranks
@@ -245,6 +245,14 @@ def swap_tensors(first: Tensor, second: Tensor) -> None:
     The public ``torch.utils.swap_tensors`` rejects tensors that autograd has saved for backward.
     """
     torch._C._swap_tensor_impl(first, second)
+
+
+def clone_all(tensors: list[Tensor]) -> list[Tensor]:
+    """Return contiguous copies. On CUDA, contiguous tensors with the same dtype share a kernel.
+
+    torch 2.13 doesn't have the public ``torch.foreach.clone``.
+    """
+    return list(torch._foreach_clone(tensors, memory_format=torch.contiguous_format))
 
 
 # ---- torch.func ----------------------------------------------------------------------------------
