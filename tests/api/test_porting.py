@@ -100,6 +100,8 @@ def run(source: str, size: int = 3) -> None:
         "functional.permute(x, [(2, 0)])",
         "ring.halo_exchange(x, {0: 'ring'}, mode='circular')",
         "functional.halo_exchange(x, 0)",
+        "ring.halo_reduce(x, {0: 'ring'}, mode='circular')",
+        "functional.halo_reduce(x, 0)",
         "work = ring.all_reduce(x, async_op=True)\nwork.wait()",
         "functional.all_gather(x, async_op=True).wait()",
         "works = [ring.shift(x, async_op=True)]\nfor work in works:\n    work.wait()",
