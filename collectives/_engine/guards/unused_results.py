@@ -16,10 +16,8 @@ import operator
 import os
 import re
 import sys
-from collections.abc import Iterator
 from functools import lru_cache
 from pathlib import Path
-from types import CodeType, FrameType
 
 import torch
 
@@ -29,6 +27,7 @@ from ..._utils.torch_internals import assume_constant_result
 from ..._utils.torch_internals.frames import traced_stack
 
 _PACKAGE = f"{Path(__file__).parents[2]}{os.sep}"
+_NO_CALLER = ("", CallSite(code=None, offset=0))
 
 # These patterns match a statement's names, joined by spaces. The first finds the functions that
 # create a tensor. Most only count after `torch`, since a variable can be called `tensor` or `ones`.
@@ -60,15 +59,7 @@ def is_barrier(site: CallSite) -> bool:
 @assume_constant_result
 def _locate_discard(operation: str, is_traced: bool) -> str:  # noqa: FBT001
     """Return the file and line that discard the result, or an empty string if there are none."""
-    stack = traced_stack() if is_traced else _running_stack()
-    entry_point = ""
-    for code, offset in stack:
-        if not code.co_filename.startswith(_PACKAGE):
-            site = CallSite(code, offset)
-            break
-        entry_point = code.co_name
-    else:
-        return ""
+    entry_point, site = _find_traced_caller() if is_traced else _find_running_caller()
     if entry_point != operation:  # The user called something else, which uses the result itself.
         return ""
     if not is_discarded(site) or is_barrier(site):
@@ -78,14 +69,24 @@ def _locate_discard(operation: str, is_traced: bool) -> str:  # noqa: FBT001
     return str(site)
 
 
-def _running_stack() -> Iterator[tuple[CodeType, int]]:
-    """Yield the frames from the library's entry point outward."""
-    frame: FrameType | None = sys._getframe(1)
-    while frame and frame.f_back and frame.f_back.f_code.co_filename.startswith(_PACKAGE):
-        frame = frame.f_back
-    while frame is not None:
-        yield frame.f_code, frame.f_lasti
-        frame = frame.f_back
+def _find_traced_caller() -> tuple[str, CallSite]:
+    """Like :func:`_find_running_caller`, for the code that Dynamo is tracing."""
+    entry_point = ""
+    for code, offset in traced_stack():
+        if not code.co_filename.startswith(_PACKAGE):
+            return entry_point, CallSite(code, offset)
+        entry_point = code.co_name
+    return _NO_CALLER
+
+
+def _find_running_caller() -> tuple[str, CallSite]:
+    """Return the name of the library function that the user called, and where they called it."""
+    frame = sys._getframe(2)
+    while caller := frame.f_back:
+        if not caller.f_code.co_filename.startswith(_PACKAGE):
+            return frame.f_code.co_name, CallSite(caller.f_code, caller.f_lasti)
+        frame = caller
+    return _NO_CALLER
 
 
 @assume_constant_result  # If Dynamo traced the exception, it would rewrite the caller's bytecode.
