@@ -74,12 +74,11 @@ def validate_tensor(communicator: Communicator, operation: str, x: Tensor) -> Te
     if communicator.is_single_process:
         # With no process group, we only make local copies, which works for any tensor.
         return x
-    is_plain = are_plain([x])
-    reason = None if is_plain else _find_rejection_reason(x)
+    reason = _find_rejection_reason(x)
     if reason is not None:
         raise rank_error(communicator, operation, *reason)
     check_device_and_dtype(communicator, operation, x.device, x.dtype)
-    if is_plain:
+    if are_plain([x]):
         return x
     if type(x).__torch_dispatch__ is not Tensor.__torch_dispatch__:
         # Wrapper subclasses don't have their own storage. Tensor-parallel layers return one

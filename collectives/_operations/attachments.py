@@ -15,7 +15,7 @@ from __future__ import annotations
 import struct
 import zlib
 from io import BytesIO
-from operator import itemgetter
+from operator import attrgetter, itemgetter
 
 import torch
 from torch import Tensor
@@ -47,7 +47,7 @@ def can_skip_exchange(tensors: Leaves) -> bool:
     """Return whether this rank has no derivatives or modes that need to see the exchange."""
     if not is_plain_eager() or forward_ad_active() or current_reentrant_checkpoint():
         return False
-    return not (torch.is_grad_enabled() and any(x.requires_grad for x in tensors))
+    return not (torch.is_grad_enabled() and any(map(attrgetter("requires_grad"), tensors)))
 
 
 def send_description(
@@ -64,8 +64,9 @@ def send_description(
 ) -> tuple[bytes, bytes | None, bool]:
     """Send ``root``'s description to every rank, along with that rank's chunk if possible.
 
-    Only ``root`` passes a ``description`` and the ``chunks`` for all ranks. If ``dim`` differs
-    across ranks, the exchange runs, since only it can tell whether they mean the same dimension.
+    Only ``root`` passes a ``description`` and ``chunks``, which has either one chunk per rank or a
+    single chunk for all of them. If ``dim`` differs across ranks, the exchange runs, since only it
+    can tell whether they mean the same dimension.
 
     Returns:
         The description, this rank's chunk if the ranks can skip the exchange, and whether all ranks
@@ -77,15 +78,16 @@ def send_description(
     can_skip = can_skip and is_small and has_room and all(map(_can_attach, chunks))
     checksum = zlib.crc32(signature.encode())
 
-    def message_for(position: int) -> bytes:
-        data = b"".join(map(memory_of, chunks[position])) if can_skip and chunks else b""
-        return _HEADER.pack(can_skip, dim % 256, checksum, len(data)) + data + description
-
+    messages = []
+    for chunk in chunks if can_skip and chunks else [()]:
+        data = b"".join(map(memory_of, chunk))
+        messages.append(_HEADER.pack(can_skip, dim % 256, checksum, len(data)) + data + description)
+    if len(messages) == 1:
+        messages *= len(group.ranks)
     if is_small:
-        messages = list(map(message_for, range(len(group.ranks))))
         received = swap_bytes(exchange, call_key, messages, group)
     else:
-        received = gather_bytes(exchange, call_key, message_for(root), group)
+        received = gather_bytes(exchange, call_key, messages[root], group)
 
     end = _HEADER.size + int.from_bytes(received[root][_LENGTH], "little")
     can_skip = can_skip and _all_agree(received, _VOTE)
@@ -108,8 +110,8 @@ def unpack_attachment(
 
 
 def _can_attach(leaves: Leaves) -> bool:
-    is_small = sum([x.nbytes for x in leaves]) <= MAX_ATTACHED_BYTES
-    return is_small and all(x.is_cpu for x in leaves) and are_materialized(leaves)
+    is_small = sum(map(attrgetter("nbytes"), leaves)) <= MAX_ATTACHED_BYTES
+    return is_small and all(map(attrgetter("is_cpu"), leaves)) and are_materialized(leaves)
 
 
 def _all_agree(messages: list[bytes], field: slice) -> bool:

@@ -210,7 +210,7 @@ def gather_bytes(
     if is_small_group(group):
         return swap_bytes(exchange, call_key, [message] * len(group.ranks), group)
     operation = call_key.operation
-    _check_local_length(exchange, operation, message)
+    _check_local_length(exchange, call_key, message)
     (lengths,) = gather_integers(exchange, call_key, [len(message)], group)
     _check_announced_length(exchange, operation, max(lengths))
 
@@ -249,7 +249,7 @@ def send_bytes(exchange: ExchangeBase, plan: Plan, messages: Sequence[bytes]) ->
         ArgumentError: A message is too long.
         ExchangeError: Another rank announced a message that's too long.
     """
-    _check_local_length(exchange, plan.operation, max(messages, key=len, default=b""))
+    _check_local_length(exchange, plan, max(messages, key=len, default=b""))
     try:
         received, long_sends, long_receives = send_in_envelopes(exchange._endpoint, plan, messages)
     except (struct.error, OverflowError) as error:
@@ -315,11 +315,11 @@ def _is_possible_shape(shape: Sequence[int]) -> bool:
     return extent <= _MAX_EXTENT
 
 
-def _check_local_length(exchange: ExchangeBase, operation: str, message: bytes) -> None:
+def _check_local_length(exchange: ExchangeBase, call: Plan | CallKey, message: bytes) -> None:
     if len(message) > MAX_MESSAGE_BYTES:
         raise rank_error(
             exchange,
-            operation,
+            call.operation,
             f"a pytree's Python values and description are limited to {MAX_MESSAGE_BYTES} bytes,"
             f" but this one needs {len(message)}",
             "Convert long lists of numbers with np.array, since arrays have no such limit. Split"

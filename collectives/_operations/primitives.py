@@ -18,6 +18,7 @@ that exchange and returns the results. For a synchronous call, the exchange is a
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from itertools import chain
 
 import torch
 from torch import Tensor
@@ -37,6 +38,7 @@ type Specs = Sequence[Spec]
 type Lengths = Sequence[Sequence[int]]
 type Chunks = Sequence[Leaves]
 type ChunkSpecs = Sequence[Specs]
+type Positions = range | tuple[int | None, ...]  # None stands for no rank.
 
 
 class Primitives:
@@ -100,15 +102,17 @@ class Primitives:
         results, respectively (see :class:`Transfer`).
         """
         common = (self._group.ranks, root, self._leaf_indices, self._call_key.tree)
-        transfers = _transfers((root,), 1, *common)
-        sends = _with_splits(transfers, send_lengths)
-        receives = _with_splits(transfers, receive_lengths)
+        sends, receives = _transfers((root,), (root,), *common)
+        sends = _with_splits(sends, send_lengths)
+        receives = _with_splits(receives, receive_lengths)
         return self._run(sends, receives, leaves, expected, collective)
 
     def direct(
-        self, chunks: Chunks, expected: ChunkSpecs, *, are_split: bool = False
+        self, chunks: Chunks, expected: ChunkSpecs | None = None, *, are_split: bool = False
     ) -> WaitFn[Chunks]:
         """Send ``chunks[i]`` to group rank i, and return the leaves received from each rank.
+
+        By default, the received leaves have the same specs as ``chunks``.
 
         The chunk that this rank sends to itself may be returned as an alias of the input, so the
         caller must copy it by concatenating or reducing the results. If the chunks were split from
@@ -117,84 +121,68 @@ class Primitives:
         one tensor. If every peer's gradient were ``None``, there would be nothing to add to the
         aliased gradient, so it would never be copied.
         """
-        outgoing = list(enumerate(chunks))
-        incoming = list(enumerate(expected))
+        aliased_passes = 2 if are_split else 1
         # Don't alias if async, since the input could change before the wait. Don't alias with a
         # single rank either, since summing one chunk doesn't copy it.
         if self.is_async or self.size == 1:
-            return self.send(outgoing, incoming)
-        return self.send(outgoing, incoming, aliased_passes=2 if are_split else 1)
+            aliased_passes = 0
+        everyone = range(self.size)
+        return self.send(everyone, chunks, everyone, expected, aliased_passes=aliased_passes)
 
     def compare_shapes(self, leaves: Leaves) -> None:
         """Compare the leaves' shapes with the next rank's, by sending it empty tensors."""
         empty = [x.new_empty((0, *x.shape), dtype=torch.uint8) for x in leaves]
-        outgoing = [(self.position + 1, empty)]
-        incoming = [(self.position - 1, specs_of(empty))]
-        self.send(outgoing, incoming)()
+        self.send((self.position + 1,), [empty], (self.position - 1,))()
 
     def to_root(
         self, root: int, leaves: Leaves, expected: ChunkSpecs, non_root_specs: Specs
     ) -> Chunks:
         """Send to ``root``, which gets every rank's leaves. The other ranks get zeros."""
-        outgoing = [(root, leaves)]
-        incoming: Sequence[tuple[int | None, Specs]] = (
-            [(None, non_root_specs)] if non_root_specs else []
-        )
         if self.position == root:
-            incoming = list(enumerate(expected))
-        return self.send(outgoing, incoming)()
+            return self.send((root,), [leaves], range(self.size), expected)()
+        sources = (None,) if non_root_specs else ()
+        return self.send((root,), [leaves], sources, [non_root_specs])()
 
     def from_root(self, root: int, chunks: Chunks) -> Leaves:
         """Send ``chunks[i]`` from ``root`` to group rank i, and return this rank's chunk."""
         local = chunks[self.position]
-        # Non-root ranks send their placeholder tensors to no one. This dummy send keeps the
-        # placeholders in the autograd graph, where DDP and FSDP can see them.
-        outgoing: Sequence[tuple[int | None, Leaves]] = [(None, local)]
-        if self.position == root:
-            outgoing = list(enumerate(chunks))
-        incoming = [(root, specs_of(local))]
-        (received,) = self.send(outgoing, incoming)()
+        destinations: Positions = range(self.size)
+        if self.position != root:
+            # Send the placeholder tensors to no one. This dummy send keeps them in the autograd
+            # graph, where DDP and FSDP can see them.
+            destinations = (None,)
+            chunks = [local]
+        (received,) = self.send(destinations, chunks, (root,), [specs_of(local)])()
         return received
 
     def send(
         self,
-        outgoing: Sequence[tuple[int | None, Leaves]],
-        incoming: Sequence[tuple[int | None, Specs]],
+        destinations: Positions,
+        chunks: Chunks,
+        sources: Positions,
+        expected: ChunkSpecs | None = None,
         *,
         aliased_passes: int = 0,
     ) -> WaitFn[Chunks]:
         """Run one exchange, and return the leaves from each source.
 
         Args:
-            outgoing: The position of each destination, and the leaves to send to it.
-            incoming: The position of each source, and the specs of the leaves that it sends.
+            destinations: The positions to send to.
+            chunks: The leaves to send to each destination.
+            sources: The positions to receive from.
+            expected: The specs of each source's leaves. By default, they match ``chunks``.
             aliased_passes: See :class:`Plan`.
         """
-        destinations = []
-        tensors: list[Tensor] = []
-        for destination, leaves in outgoing:
-            destinations.append(destination)
-            tensors += leaves
-        sources = []
-        expected: list[Spec] = []
-        for source, specs in incoming:
-            sources.append(source)
-            expected += specs
-
         common = (self._group.ranks, self.position, self._leaf_indices, self._call_key.tree)
-        sends = _transfers(tuple(destinations), 1, *common)
-        receives = _transfers(tuple(sources), -1, *common)
-        wait = self._run(sends, receives, tensors, expected, aliased_passes=aliased_passes)
+        sends, receives = _transfers(destinations, sources, *common)
+        tensors = list(chain(*chunks))
+        specs = None if expected is None else list(chain(*expected))
+        wait = self._run(sends, receives, tensors, specs, aliased_passes=aliased_passes)
 
         def by_source() -> Chunks:
             received = wait()
-            blocks = []
-            start = 0
-            for _, specs in incoming:
-                stop = start + len(specs)
-                blocks.append(received[start:stop])
-                start = stop
-            return blocks
+            count = len(self._leaf_indices)
+            return [received[i * count : (i + 1) * count] for i in range(len(sources))]
 
         return by_source
 
@@ -221,7 +209,7 @@ class Primitives:
             collective=True,
             native=native,
             ranks=axis_ranks(self._group) if self.on_device_backend or native else (),
-            inputs=tuple(specs_of(self._leaves)) if shows_inputs else (),
+            inputs=tuple(map(spec_of, self._leaves)) if shows_inputs else (),
             aliased_passes=aliased_passes,
         )
         endpoint = self._endpoint
@@ -232,23 +220,27 @@ class Primitives:
 
 @cached_unless_compiling
 def _transfers(
-    others: tuple[int | None, ...],
-    direction: int,
+    destinations: Positions,
+    sources: Positions,
     ranks: tuple[int, ...],
     position: int,
     leaves: tuple[int, ...],
     tree: str,
-) -> tuple[Transfer, ...]:
-    """Return one transfer per leaf to each of ``others`` (or from each, if ``direction`` is -1)."""
-    transfers: list[Transfer] = []
-    for other in others:
-        peer = None
-        channel = 0  # The distance from sender to receiver, which both ends can compute.
-        if other is not None:
-            peer = ranks[other % len(ranks)]
-            channel = direction * (other - position) % len(ranks)
-        transfers += [Transfer(peer, channel, leaf, tree) for leaf in leaves]
-    return tuple(transfers)
+) -> tuple[tuple[Transfer, ...], tuple[Transfer, ...]]:
+    """Return the sends and receives, with one transfer per leaf for each destination or source."""
+
+    def transfers_with(others: Positions, direction: int) -> tuple[Transfer, ...]:
+        transfers: list[Transfer] = []
+        for other in others:
+            peer = None
+            channel = 0  # The distance from sender to receiver, which both ends can compute.
+            if other is not None:
+                peer = ranks[other % len(ranks)]
+                channel = direction * (other - position) % len(ranks)
+            transfers += [Transfer(peer, channel, leaf, tree) for leaf in leaves]
+        return tuple(transfers)
+
+    return transfers_with(destinations, 1), transfers_with(sources, -1)
 
 
 def _with_splits(transfers: tuple[Transfer, ...], lengths: Lengths) -> tuple[Transfer, ...]:
@@ -265,7 +257,7 @@ def completed(results: Leaves) -> WaitFn[Leaves]:
 
 def specs_of(leaves: Leaves) -> Specs:
     """Return the shape and dtype of each leaf."""
-    return [spec_of(x) for x in leaves]
+    return list(map(spec_of, leaves))
 
 
 def resized(x: Tensor | Spec, dim: int, length: int) -> Spec:

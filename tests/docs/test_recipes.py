@@ -105,11 +105,10 @@ def prefix_sum(exchange: Exchange, x: torch.Tensor) -> Any:
     """A collective whose first rank only sends, written as ``collective_call.py`` suggests."""
 
     def algorithm(primitives: Primitives, leaves: Leaves) -> WaitFn[Leaves]:
-        outgoing = [
-            (position, leaves) for position in range(primitives.position + 1, primitives.size)
-        ]
-        incoming = [(position, specs_of(leaves)) for position in range(primitives.position)]
-        chunks = primitives.send(outgoing, incoming)
+        later = range(primitives.position + 1, primitives.size)
+        earlier = range(primitives.position)
+        expected = [specs_of(leaves)] * len(earlier)
+        chunks = primitives.send(later, [leaves] * len(later), earlier, expected)
         return lambda: [torch.stack(terms).sum(0) for terms in zip(leaves, *chunks(), strict=True)]
 
     call = CollectiveCall(exchange, "prefix_sum", x, None)

@@ -26,6 +26,7 @@ from collectives._operations import attachments, neighborhood
 from collectives._operations import edges as edge_plans
 from collectives._operations import gossip as gossip_module
 from collectives._operations.host_values import CallKey, gather_bytes
+from collectives._protocol.tensor_bytes import memory_of
 from collectives._protocol.transport import MAX_EAGER_BYTES
 from collectives._utils.memory import needs_snapshot
 from collectives.errors import ExchangeError, TopologyError
@@ -129,6 +130,19 @@ def test_messages_around_the_size_of_an_envelope(extra: int) -> None:
         assert received == (texts[1 - ring.rank][1:], texts[1 - ring.rank])
 
     run(2, program)
+
+
+def test_broadcast_copies_its_attachment_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    x = torch.ones(2)
+    reads: list[bool] = []
+
+    def record_read(tensor: torch.Tensor) -> memoryview:
+        reads.append(tensor is x)
+        return memory_of(tensor)
+
+    monkeypatch.setattr(attachments, "memory_of", record_read)
+    simulate(4, lambda adapter: Exchange(Ring(), adapter).broadcast(x, 0))
+    assert sum(reads) == 1
 
 
 def test_attachment_of_the_wrong_length_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
