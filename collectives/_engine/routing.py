@@ -7,16 +7,16 @@ may also be copied locally, or have no rank at the other end. The resulting rout
 from __future__ import annotations
 
 from collections.abc import Sequence
-from functools import lru_cache
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 from .._protocol.checksum import CHECKSUM_BITS, Checksum
-from .._protocol.description import Description, digest
+from .._protocol.description import Description
 from .._protocol.dissemination import dissemination
 from .._protocol.envelope import Route, encode_description
 from .._protocol.messages import (
     Bucket,
     Payload,
+    add_shapes,
     differentiable,
     digest_of_payload,
     group_by_dtype,
@@ -58,8 +58,8 @@ class Routing(NamedTuple):
     differentiable_sends: tuple[int, ...]
     differentiable_receives: tuple[int, ...]
     none_grad_results: Sequence[int]
-    volume: Volume | None
-    device_links: frozenset[object]
+    volume: Volume | None = None
+    device_links: frozenset[object] = frozenset()
     buckets: Sequence[Bucket] = ()
     copies: Sequence[tuple[int, int]] = ()
     fills: Sequence[int] = ()
@@ -68,7 +68,40 @@ class Routing(NamedTuple):
     packed_plan: Plan | None = None
 
 
+def outline_messages(
+    where: Ranked,
+    plan: Plan,
+    sent: Sequence[Spec],
+    expected: Sequence[Spec],
+    description: Description,
+) -> Routing:
+    """Decide which tensors are sent to or received from each peer, copied locally, or filled.
+
+    The result doesn't depend on the shapes. It can't be used to send anything until
+    :func:`route_messages` has completed its routes, buckets and volume.
+    """
+    outgoing = payloads_by_peer(plan.sends, sent, where.rank, description.call_fields)
+    incoming = payloads_by_peer(plan.receives, expected, where.rank, description.call_fields)
+    nothing = Payload()
+    routes = {}
+    for peer in sorted(outgoing.keys() | incoming.keys()):
+        payloads = (outgoing.get(peer, nothing), incoming.get(peer, nothing))
+        routes[peer] = Route(where.rank, peer, *payloads, b"", is_backward=description.is_backward)
+
+    fills = tuple([j for j, transfer in enumerate(plan.receives) if transfer.peer is None])
+    return Routing(
+        routes=routes,
+        remote_sends=tuple([i for payload in outgoing.values() for i in payload.indices]),
+        differentiable_sends=differentiable_indices(sent),
+        differentiable_receives=differentiable_indices(expected),
+        none_grad_results=fills if description.is_backward else (),
+        copies=tuple(local_copies(plan, where.rank)),
+        fills=fills,
+    )
+
+
 def route_messages(
+    outline: Routing,
     where: Ranked,
     plan: Plan,
     sent: Sequence[Spec],
@@ -77,49 +110,41 @@ def route_messages(
     *,
     on_device_backend: bool,
 ) -> Routing:
-    """Decide which tensors are sent to or received from each peer, copied locally, or filled."""
-    rank = where.rank
-    context = _digest_of_context(description.call_fields)
+    """Decide which of an outline's tensors fit in the envelopes, and put the others in buckets."""
     # Envelopes live in host memory, so only CPU tensors can be inlined.
     limit = eager_limit(where.size) if description.device == "cpu" else -1
-    outgoing = payloads_by_peer(plan.sends, sent, rank, context, limit, receive=False)
-    incoming = payloads_by_peer(plan.receives, expected, rank, context, limit, receive=True)
-
     text = encode_description(description)
-    nothing = Payload()
     routes = {}
-    for peer in sorted(outgoing.keys() | incoming.keys()):
-        payloads = (outgoing.get(peer, nothing), incoming.get(peer, nothing))
+    buckets: list[Bucket] = []
+    messages_sent = bytes_sent = bytes_received = 0
+    for peer, route in outline.routes.items():
+        outgoing = add_shapes(route.outgoing, peer, plan.sends, sent, limit, receive=False)
+        incoming = add_shapes(route.incoming, peer, plan.receives, expected, limit, receive=True)
         routes[peer] = Route(
-            rank,
+            where.rank,
             peer,
-            *payloads,
+            outgoing,
+            incoming,
             text,
             is_backward=description.is_backward,
             has_any_length=plan.has_any_length,
         )
+        buckets += outgoing.buckets + incoming.buckets
+        messages_sent += 1 if outgoing.inline else len(outgoing.buckets)
+        bytes_sent += outgoing.nbytes
+        bytes_received += incoming.nbytes
+    # Post the sends first. Going by channel keeps the ranks from all starting with the same peer.
+    transfers = (plan.sends, plan.receives)
+    buckets.sort(key=lambda x: (x.receive, transfers[x.receive][x.indices[0]].channel))
 
-    buckets = [x for payload in (*outgoing.values(), *incoming.values()) for x in payload.buckets]
     device_links: list[object] = []
     if on_device_backend:
         device_links = [(plan.ranks, x.peer, x.receive) for x in buckets if any(x.sizes)]
-    volume = Volume(
-        messages_sent=sum(1 if x.inline else len(x.buckets) for x in outgoing.values()),
-        bytes_sent=sum(x.nbytes for x in outgoing.values()),
-        bytes_received=sum(x.nbytes for x in incoming.values()),
-    )
-    fills = tuple([j for j, transfer in enumerate(plan.receives) if transfer.peer is None])
-    return Routing(
+    return outline._replace(
         routes=routes,
-        remote_sends=tuple([i for payload in outgoing.values() for i in payload.indices]),
-        differentiable_sends=differentiable_indices(sent),
-        differentiable_receives=differentiable_indices(expected),
-        none_grad_results=fills if description.is_backward else (),
-        volume=volume if routes else None,
+        volume=Volume(messages_sent, bytes_sent, bytes_received) if routes else None,
         device_links=frozenset(device_links),
         buckets=tuple(buckets),
-        copies=tuple(local_copies(plan, rank)),
-        fills=fills,
     )
 
 
@@ -129,11 +154,11 @@ def route_native_collective(
     sent: Sequence[Spec],
     expected: Sequence[Spec],
     description: Description,
-    native: Native,
     *,
     on_device_backend: bool,
 ) -> Routing:
     """Set up the envelopes and buckets for a native collective."""
+    native = cast("Native", plan.native)
     rank = where.rank
     ranks = plan.ranks or range(where.size)
     own_position = ranks.index(rank)
@@ -147,9 +172,9 @@ def route_native_collective(
         # The splits differ across ranks, so compare them with a checksum instead.
         checksum = Checksum(plan, ranks, own_position)
     roots_and_splits = [(x.peer, () if checksum else x.splits) for x in transfers]
-    context = (_digest_of_context(description.call_fields), native, plan.ranks, has_splits)
+    context = (description.call_fields, native, plan.ranks, has_splits, roots_and_splits)
     payload = Payload(
-        digest=digest_of_payload(transfers, specs, (context, roots_and_splits)),
+        digest=digest_of_payload(range(len(specs)), transfers, specs, context),
         indices=tuple(range(len(sent))),
         checksum_bits=CHECKSUM_BITS if checksum else 0,
     )
@@ -227,12 +252,6 @@ def _group_leaves(
         if is_small(sent[i]) and is_small(expected[i]) and not is_unknown:
             keys[i] = (send.splits, receive.splits)
     return group_by_dtype(range(len(sent)), sent, keys)
-
-
-@lru_cache(maxsize=256)
-def _digest_of_context(fields: tuple[object, ...]) -> int:
-    """Hash a description's fields other than its tensors, which can differ across peers."""
-    return digest(fields)
 
 
 def differentiable_indices(specs: Sequence[Spec]) -> tuple[int, ...]:

@@ -7,6 +7,7 @@ import time
 import traceback
 from collections.abc import Callable
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import torch
@@ -15,8 +16,9 @@ from torch import Tensor
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Mesh, Ring
-from collectives._engine import endpoint
+from collectives._engine import endpoint, routing
 from collectives._engine.call import Call
+from collectives._engine.gradient_flow import RequiresGradFlags
 from collectives._network import connection
 from collectives._network.checked_store import CheckedStore
 from collectives._network.deadlock_detector import DeadlockDetector
@@ -117,6 +119,35 @@ def test_calls_that_never_recur_share_one_bound(monkeypatch: pytest.MonkeyPatch)
                 layer.shift(torch.ones(length))
     assert 0 < count_calls() - before <= 20
     assert all(len(layer._endpoint.calls) == 2 for layer in layers)  # Only the oldest are dropped.
+
+
+@pytest.mark.ranks(2)
+def test_new_shapes_reuse_what_does_not_depend_on_them(rank: int) -> None:
+    ring = Exchange(Ring, RawDDPAdapter())
+
+    def step(length: int) -> None:
+        x = torch.ones(length + rank, requires_grad=True)
+        gathered = ring.all_gather(x)
+        ring.join(ring.shift({"a": gathered, "b": gathered[1:]})["a"].sum()).backward()
+
+    step(1)
+    with (
+        mock.patch.object(routing, "local_copies") as find_copies,
+        mock.patch.object(RequiresGradFlags, "_find_flow") as find_flow,
+    ):
+        step(3)
+    assert not find_copies.called
+    assert not find_flow.called
+
+
+@pytest.mark.ranks(2)
+def test_outlines_are_freed_with_their_calls(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(endpoint, "_MAX_CACHED_TRANSFERS", 120)
+    ring = Exchange(Ring, RawDDPAdapter())
+    with torch.no_grad():
+        for key in range(50):
+            ring.shift({key: torch.ones(1)})
+    assert 0 < len(ring._endpoint.outlines) <= len(ring._endpoint.calls) <= 20
 
 
 LIBRARY = (docs.ROOT / "adapters", docs.ROOT / "collectives")
