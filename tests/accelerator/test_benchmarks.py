@@ -27,7 +27,7 @@ class Limit(NamedTuple):
 LIMITS = {
     "exchange": Limit(kernels=0, nccl_calls=1),
     "exchange_backward": Limit(kernels=1, nccl_calls=2),
-    "metrics": Limit(kernels=22, nccl_calls=1),
+    "metrics": Limit(kernels=3, nccl_calls=1),
     "ring": Limit(kernels=128, nccl_calls=16),
     "ring_packed": Limit(kernels=68, nccl_calls=16),
     "ulysses": Limit(kernels=20, nccl_calls=8),

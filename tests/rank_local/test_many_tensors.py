@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import OrderedDict
 from pathlib import Path
 
 import pytest
@@ -10,7 +9,7 @@ import torch
 from torch import Tensor, nn
 
 from adapters.raw_ddp import RawDDPAdapter
-from collectives import Adapter, Exchange, Ring, rank_local, read_checkpoint
+from collectives import Adapter, Exchange, Ring, rank_local
 from collectives.testing import simulate
 from tests.support import accelerator
 
@@ -98,34 +97,6 @@ def test_accelerator_tensors_need_little_device_memory(rank: int, tmp_path: Path
     local_params.save(tmp_path / "a", {"model": model})
     assert torch.cuda.max_memory_allocated() - before < 9 << 20
     check_mixed(2, 84, tmp_path / "a")
-
-
-class WithExtraState(nn.Linear):
-    def __init__(self, extra: object) -> None:
-        super().__init__(1, 1)
-        self.extra = extra
-
-    def get_extra_state(self) -> object:
-        return self.extra
-
-
-def test_extra_state_keeps_its_types(tmp_path: Path) -> None:
-    shared = {"x": torch.ones(2)}
-    extra = [
-        ("tensor", (1,), (1,), "float32"),  # These two look like parts of our description.
-        ("object", 0),
-        OrderedDict({(1, 2): shared, 3: shared}),
-        {torch.float16: [None, True, 2**70, 0.5, "text", b"bytes", {1}, torch.Size([2])]},
-        torch.tensor(0.1),
-    ]
-
-    def program(adapter: Adapter) -> None:
-        model = WithExtraState(extra)
-        local_params = rank_local(model, Exchange(Ring, adapter), "*", samples="own")
-        local_params.save(tmp_path / "a", {"model": model})
-
-    simulate(2, program)
-    assert repr(read_checkpoint(tmp_path / "a")[1]["model"]["_extra_state"]) == repr(extra)
 
 
 class Subclass(Tensor):

@@ -20,11 +20,12 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Sequence
+from contextlib import ExitStack
 from functools import partial
 from typing import Any
 
 from torch import Tensor
-from torch.utils.hooks import RemovableHandle, unserializable_hook
+from torch.utils.hooks import unserializable_hook
 
 from ..._protocol.description import Label
 from ..._utils.autograd_graph import edges_without_tokens
@@ -78,11 +79,6 @@ def _needs_watch(call: Call, receives: Sequence[int], *, is_one_way: bool = Fals
     return not (inside_backward() or forward_ad_active())
 
 
-def _remove_all(handles: Sequence[RemovableHandle]) -> None:
-    for handle in handles:
-        handle.remove()
-
-
 class _Watch:
     """The hooks for one exchange. They're removed when its backward runs or its graph is freed."""
 
@@ -92,10 +88,11 @@ class _Watch:
         self._call = call
         self._label = label
         self._is_chained = call.is_chained and label is not None
+        hooks = ExitStack()
+        self._remove_hooks = weakref.finalize(self, hooks.close)
         hook = unserializable_hook(partial(_Watch._check, weakref.ref(self)))
-        handles: list[RemovableHandle] = []
-        self._remove_hooks = weakref.finalize(self, _remove_all, handles)
-        handles += [x.register_hook(hook) for x in {*sent, *self._find_leaves(roots)}]
+        for x in {*sent, *self._find_leaves(roots)}:
+            hooks.callback(x.register_hook(hook).remove)
 
     def stop(self, *_: object) -> None:
         """Remove the hooks."""
