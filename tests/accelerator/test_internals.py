@@ -28,6 +28,7 @@ from collectives._utils.torch_internals import default_store, process_groups
 from collectives._utils.torch_internals.private_groups import user_and_private_groups
 from collectives.errors import ExchangeMismatch, ExchangeTimeout, PeerLost
 from tests.support import accelerator
+from tests.support.rings import check_ring
 from tests.support.simulated_nccl import sent_envelopes
 from tests.support.transports import use_transport
 
@@ -197,22 +198,6 @@ def test_peer_stops_before_nccl_has_connected(
         with pytest.raises((ExchangeTimeout, PeerLost), match=r"did not connect|no response"):
             train(timeout=4)
     assert time.monotonic() - start < 15
-
-
-def check_ring(adapter: RawDDPAdapter, members: list[int]) -> None:
-    """Check that the adapter's ring consists of the given global ranks, in this order."""
-    ring = Exchange(Ring, adapter)
-    position = members.index(dist.get_rank())
-    x = torch.full((1,), float(dist.get_rank()), device=ring.device, requires_grad=True)
-    assert ring.rank == position
-    assert ring.shift(x.detach()).item() == members[position - 1]
-    assert ring.all_gather(x.detach()).tolist() == members
-    y = ring.broadcast(x, 1)
-    ring.join(y.sum()).backward()
-    assert y.item() == members[1]
-    if position == 1:
-        assert x.grad is not None
-        assert x.grad.item() == len(members)
 
 
 @pytest.mark.parametrize("subgroup", [False, True])

@@ -10,19 +10,17 @@ from itertools import combinations, product
 from pathlib import Path
 from typing import Any
 
-import lightning.pytorch as pl
 import pytest
 import torch
 import torch.distributed as dist
 from lightning.pytorch import strategies
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.plugins.io import AsyncCheckpointIO
-from torch import Tensor, nn
+from torch import nn
 from torch.utils.data import DataLoader
 
 from adapters._lightning.trainer_state import is_plain_ddp
 from adapters.fabric import FabricAdapter
-from adapters.lightning import LightningAdapter
 from collectives import Adapter, Exchange, Ring, rank_local, read_checkpoint
 from collectives._rank_local import (
     checkpoint_file,
@@ -39,10 +37,10 @@ from tests.support.checkpoint_models import Mixture, local_batches, marked_layer
 from tests.support.rank_local_jobs import (
     CLIP,
     EXPERTS,
+    Buffered,
     Module,
     adam,
     assert_same,
-    linear,
     loader,
     make_fabric,
     make_trainer,
@@ -251,21 +249,6 @@ def test_fabric_rejects_a_newer_format(tmp_path: Path, monkeypatch: pytest.Monke
     for arguments in ([state], []):
         with is_rejected():
             fabric.load(tmp_path / "a", *arguments)
-
-
-class Buffered(pl.LightningModule):
-    def __init__(self, **buffers: Tensor) -> None:
-        super().__init__()
-        self.net = nn.Sequential(linear(0))
-        self.exchange = Exchange(Ring, LightningAdapter(self))
-        for name, x in buffers.items():
-            self.register_buffer(name, x, persistent=name != "mask")
-
-    def training_step(self, x: Tensor) -> Any:
-        return self.net(x).square().mean()
-
-    def configure_optimizers(self) -> Any:
-        return adam(self.parameters())
 
 
 @pytest.mark.filterwarnings("ignore:::lightning")

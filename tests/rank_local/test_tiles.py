@@ -23,6 +23,7 @@ from collectives.nn import local_shard
 from collectives.testing import simulate
 from tests.support.docs import advice_for
 from tests.support.rank_local_jobs import (
+    Buffered,
     Module,
     Reference,
     Stages,
@@ -36,21 +37,6 @@ from tests.support.rank_local_jobs import (
 )
 
 pytestmark = pytest.mark.filterwarnings("ignore:::lightning")
-
-
-class Buffered(pl.LightningModule):
-    def __init__(self, **buffers: Tensor) -> None:
-        super().__init__()
-        self.net = nn.Sequential(linear(0))
-        self.exchange = Exchange(Ring, LightningAdapter(self))
-        for name, x in buffers.items():
-            self.register_buffer(name, x, persistent=name != "mask")
-
-    def training_step(self, x: Tensor) -> Any:
-        return self.net(x).square().mean()
-
-    def configure_optimizers(self) -> Any:
-        return adam(self.parameters())
 
 
 def warnings_of_fit(module: pl.LightningModule, rank: int, **options: Any) -> list[str]:

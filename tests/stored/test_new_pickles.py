@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import copy
 import pickle
-import pickletools
-import pkgutil
 import subprocess
 import sys
 from pathlib import Path
@@ -35,20 +33,7 @@ from tests.stored.models import (
 )
 from tests.support.docs import ROOT
 from tests.support.lightning_runners import make_runtime
-from tests.support.reference import documented_objects
-
-
-def private_globals(value: object) -> set[str]:
-    """Return the names in a pickle that belong to this library but aren't public."""
-    public = documented_objects()
-    found = set()
-    for opcode, argument, _ in pickletools.genops(pickle.dumps(value, protocol=2)):
-        if opcode.name != "GLOBAL" or not str(argument).startswith(("collectives", "adapters")):
-            continue
-        module, name = str(argument).split()
-        if "._" in module or pkgutil.resolve_name(f"{module}:{name}") not in public:
-            found.add(f"{module}.{name}")
-    return found
+from tests.support.pickles import private_globals
 
 
 @pytest.mark.parametrize("runtime", RUNTIMES)

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from collectives import Adapter, Exchange, Mesh, Ring
-from collectives.parallel import context_parallel
+from collectives.parallel import context_parallel, full_tensor
 from collectives.testing import simulate
 
 Batch = dict[str, Tensor]
@@ -180,3 +180,17 @@ def sharding_error(
         errors += [relative_error(x, loss) for x in losses]
         errors.append(relative_error(gradients.mean(0), gradient))
     return float(torch.tensor(errors).max())
+
+
+def router_step(model: Any, batch: Batch) -> tuple[Tensor, Tensor]:
+    """Return the losses and the router logits in one tensor, and the gradient."""
+    model.zero_grad()
+    output = model(**batch, output_router_logits=True)
+    logits = torch.cat(full_tensor(output.router_logits))
+    loss = output.loss + logits[7:50].sin().mean()
+    loss.backward()
+    results = [loss, logits]
+    if output.get("aux_loss") is not None:
+        results.append(output.aux_loss)
+    grads = [p.grad.flatten() for p in model.parameters() if p.grad is not None]
+    return torch.cat([x.detach().flatten() for x in results]), torch.cat(grads)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -127,3 +127,18 @@ COLLECTIVES = {
         lambda xs, r: [] if r % mesh_shape(len(xs))[1] else [torch.cat(row(xs, r))],
     ),
 }
+
+
+def run_with_grad_modes(
+    adapter: Adapter, name: str, trainable: Sequence[bool], disabled: Collection[int]
+) -> Tensor | None:
+    exchanges = Exchanges.create(adapter)
+    ring = exchanges.ring
+    x = torch.full((ring.size, 2), 1.0 + ring.rank, device=ring.device)
+    x.requires_grad_(trainable[ring.rank])
+    with torch.set_grad_enabled(ring.rank not in disabled):
+        results = COLLECTIVES[name].call(exchanges, x, x.detach())
+    loss = ring.join(sum([y.square().sum() for y in results], x.new_zeros(())))
+    if loss.requires_grad:
+        loss.backward()
+    return x.grad

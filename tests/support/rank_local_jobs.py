@@ -425,3 +425,18 @@ def check_life_cycle(
     assert_same(resumed.state_dict(), expected.state(rank))
     trainer.test(resumed, loader(rank))
     assert_same(resumed.seen, expected.test_loss())
+
+
+class Buffered(pl.LightningModule):
+    def __init__(self, **buffers: Tensor) -> None:
+        super().__init__()
+        self.net = nn.Sequential(linear(0))
+        self.exchange = Exchange(Ring, LightningAdapter(self))
+        for name, x in buffers.items():
+            self.register_buffer(name, x, persistent=name != "mask")
+
+    def training_step(self, x: Tensor) -> Any:
+        return self.net(x).square().mean()
+
+    def configure_optimizers(self) -> Any:
+        return adam(self.parameters())

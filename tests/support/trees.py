@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import dataclasses
+import math
 from collections import OrderedDict
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
+import torch
 from torch import Tensor
 from torch.utils import _pytree as pytree
 
@@ -48,3 +50,13 @@ def common_trees(a: Tensor, b: Tensor) -> list[object]:
         Received(a, (b,)),
         None,
     ]
+
+
+def make_batch(rows: int, device: torch.device | str = "cpu") -> dict[Any, Any]:
+    return {
+        "x": torch.arange(2.0 * rows, device=device).view(rows, 2),
+        "labels": torch.arange(rows, dtype=torch.int16),
+        "files": [f"ü\n{row}.png" for row in range(rows)],
+        "options": OrderedDict(z=(0.9, True), a=None, big=2**70, low=-math.inf),
+        7: [[1, 2], [], [None, "a"], {}],
+    }

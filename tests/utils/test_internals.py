@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import importlib
 import inspect
-import pickle
-import pickletools
 import pkgutil
 from collections.abc import Iterator
 from pathlib import Path
@@ -25,7 +23,7 @@ from collectives.exchange import GroupAdapter
 from collectives.testing import _finite_differences
 from tests.support.docs import ROOT
 from tests.support.fake_world import fake_world
-from tests.support.reference import documented_objects
+from tests.support.pickles import private_globals
 
 
 def check(name: str, found: str | list[str], *users: str) -> None:
@@ -118,19 +116,6 @@ PERMANENT_NAMES = """
     parallel.state_with_overrides parallel.text_conversion parallel.token_arguments
     parallel.unsharded_method parallel.encoder_forward
 """
-
-
-def private_globals(value: object) -> set[str]:
-    """Return the names in a pickle that belong to this library but aren't public."""
-    public = documented_objects()
-    found = set()
-    for opcode, argument, _ in pickletools.genops(pickle.dumps(value, protocol=2)):
-        if opcode.name != "GLOBAL" or not str(argument).startswith(("collectives", "adapters")):
-            continue
-        module, name = str(argument).split()
-        if "._" in module or pkgutil.resolve_name(f"{module}:{name}") not in public:
-            found.add(f"{module}.{name}")
-    return found
 
 
 def test_private_globals_are_found() -> None:

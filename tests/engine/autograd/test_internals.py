@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable
 from typing import Any
 from unittest import mock
 
@@ -26,7 +26,7 @@ from collectives._utils.torch_internals import is_hook_node, saved_tensors_freed
 from collectives.errors import ExchangeMismatch
 from collectives.testing import simulate
 from tests.support import accelerator
-from tests.support.pairs import COLLECTIVES, Exchanges
+from tests.support.pairs import COLLECTIVES, run_with_grad_modes
 from tests.support.programs.generate import programs
 from tests.support.programs.oracle import check_simulated
 from tests.support.programs.search import search
@@ -115,21 +115,6 @@ def test_a_bug_is_found_and_shrunk(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 # ---- grad modes that differ ----------------------------------------------------------------------
-
-
-def run_with_grad_modes(
-    adapter: Adapter, name: str, trainable: Sequence[bool], disabled: Collection[int]
-) -> Tensor | None:
-    exchanges = Exchanges.create(adapter)
-    ring = exchanges.ring
-    x = torch.full((ring.size, 2), 1.0 + ring.rank, device=ring.device)
-    x.requires_grad_(trainable[ring.rank])
-    with torch.set_grad_enabled(ring.rank not in disabled):
-        results = COLLECTIVES[name].call(exchanges, x, x.detach())
-    loss = ring.join(sum([y.square().sum() for y in results], x.new_zeros(())))
-    if loss.requires_grad:
-        loss.backward()
-    return x.grad
 
 
 @pytest.mark.sample(4)

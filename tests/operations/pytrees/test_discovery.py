@@ -23,19 +23,10 @@ from collectives.errors import ArgumentError, ExchangeError, ExchangeMismatch
 from collectives.testing import Simulation, simulate
 from tests.support import accelerator
 from tests.support.docs import advises
+from tests.support.trees import make_batch
 
 on_every_size = pytest.mark.parametrize("size", [1, 2, 3, 5])
 on_two_and_three_ranks = pytest.mark.parametrize("size", [2, 3])
-
-
-def make_batch(rows: int, device: torch.device | str = "cpu") -> dict[Any, Any]:
-    return {
-        "x": torch.arange(2.0 * rows, device=device).view(rows, 2),
-        "labels": torch.arange(rows, dtype=torch.int16),
-        "files": [f"ü\n{row}.png" for row in range(rows)],
-        "options": OrderedDict(z=(0.9, True), a=None, big=2**70, low=-math.inf),
-        7: [[1, 2], [], [None, "a"], {}],
-    }
 
 
 def assert_same(found: object, expected: object) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import pickle
 import random
 import struct
@@ -31,18 +30,7 @@ from collectives.testing import simulate
 from tests.support.python_values import Color, Name, alone, count_calls
 from tests.support.samples import on_ranks
 from tests.support.size_limits import MAX_MESSAGE_BYTES, MOVES, on_three_ranks
-from tests.support.trees import common_trees
-
-
-def make_batch(rows: int, device: torch.device | str = "cpu") -> dict[Any, Any]:
-    return {
-        "x": torch.arange(2.0 * rows, device=device).view(rows, 2),
-        "labels": torch.arange(rows, dtype=torch.int16),
-        "files": [f"ü\n{row}.png" for row in range(rows)],
-        "options": OrderedDict(z=(0.9, True), a=None, big=2**70, low=-math.inf),
-        7: [[1, 2], [], [None, "a"], {}],
-    }
-
+from tests.support.trees import common_trees, make_batch
 
 # ---- descriptions that cannot be trusted ---------------------------------------------------------
 

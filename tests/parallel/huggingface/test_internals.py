@@ -59,6 +59,7 @@ from tests.support.language_models import (
     Batch,
     loss_and_gradient,
     make_batch,
+    router_step,
     sharding_error,
     small_model,
 )
@@ -432,20 +433,6 @@ def test_the_installed_libraries_have_all_names(library: Library) -> None:
 def test_the_minimum_matches_pyproject(library: Library) -> None:
     pyproject = (Path(__file__).parents[3] / "pyproject.toml").read_text()
     assert f'{library.name} = ["{library.name}>={library.minimum}' in pyproject
-
-
-def router_step(model: Any, batch: Batch) -> tuple[Tensor, Tensor]:
-    """Return the losses and the router logits in one tensor, and the gradient."""
-    model.zero_grad()
-    output = model(**batch, output_router_logits=True)
-    logits = torch.cat(full_tensor(output.router_logits))
-    loss = output.loss + logits[7:50].sin().mean()
-    loss.backward()
-    results = [loss, logits]
-    if output.get("aux_loss") is not None:
-        results.append(output.aux_loss)
-    grads = [p.grad.flatten() for p in model.parameters() if p.grad is not None]
-    return torch.cat([x.detach().flatten() for x in results]), torch.cat(grads)
 
 
 def test_logits_of_an_unknown_shape_are_rejected_and_the_fix_works() -> None:

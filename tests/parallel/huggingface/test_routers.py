@@ -12,7 +12,6 @@ from torch import Tensor
 from collectives import Adapter, Exchange, Ring
 from collectives.parallel import (
     context_parallel,
-    full_tensor,
 )
 from collectives.testing import simulate
 from tests.support.context_jobs import (
@@ -22,6 +21,7 @@ from tests.support.context_jobs import (
 from tests.support.language_models import (
     Batch,
     make_batch,
+    router_step,
     sharding_error,
     small_model,
 )
@@ -29,20 +29,6 @@ from tests.support.sharded import gather_debug_mode
 
 # Their routers return (tokens, experts), among other results, from a layer or from a block.
 ARCHITECTURES = ["qwen3_moe", "gpt_oss", "jamba", "llama4_text", "deepseek_v3", "granitemoe"]
-
-
-def router_step(model: Any, batch: Batch) -> tuple[Tensor, Tensor]:
-    """Return the losses and the router logits in one tensor, and the gradient."""
-    model.zero_grad()
-    output = model(**batch, output_router_logits=True)
-    logits = torch.cat(full_tensor(output.router_logits))
-    loss = output.loss + logits[7:50].sin().mean()
-    loss.backward()
-    results = [loss, logits]
-    if output.get("aux_loss") is not None:
-        results.append(output.aux_loss)
-    grads = [p.grad.flatten() for p in model.parameters() if p.grad is not None]
-    return torch.cat([x.detach().flatten() for x in results]), torch.cat(grads)
 
 
 @pytest.mark.parametrize("checkpointing", [{}, {"use_reentrant": False}, {"use_reentrant": True}])
