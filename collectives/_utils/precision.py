@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from operator import attrgetter
 
 import torch
 from torch import Tensor
@@ -23,10 +24,10 @@ def with_dtypes(arguments: Arguments, tensors: Sequence[Tensor]) -> Arguments:
     The ranks compare ``arguments`` to check that their calls match. After :func:`upcast`, they
     would no longer be able to detect a dtype mismatch from the tensors themselves.
     """
-    if not any(x.dtype in HALF_DTYPES for x in tensors):
+    dtypes = set(map(attrgetter("dtype"), tensors))
+    if dtypes.isdisjoint(HALF_DTYPES):
         return arguments
-    dtypes = format_dtypes([x.dtype for x in tensors])
-    return (*arguments, ("dtype", dtypes))
+    return (*arguments, ("dtype", format_dtypes(dtypes)))
 
 
 def cat(tensors: Sequence[Tensor], dim: int = 0) -> Tensor:
