@@ -19,8 +19,11 @@ from .call import Call
 
 def find_channels_last(tensors: Sequence[Tensor | None]) -> set[int]:
     """Return the indices of the tensors that are channels-last and not contiguous."""
-    images = {i: x for i, x in enumerate(tensors) if x is not None and x.ndim >= 4}
-    return {i for i, x in images.items() if memory_format_of(x) != torch.contiguous_format}
+    return {
+        i
+        for i, x in enumerate(tensors)
+        if x is not None and x.ndim >= 4 and memory_format_of(x) != torch.contiguous_format
+    }
 
 
 def in_memory_order(call: Call, tensors: Sequence[Any], channels_last: set[int]) -> list[Any]:
