@@ -311,7 +311,7 @@ def _rounds(tree: object, peer: int) -> Iterator[tuple[list[Tensor], tuple[Trans
     for x in filter(_is_large, pytree.tree_leaves(tree)):
         if x.nbytes > _CHUNK_BYTES:
             chunks += x.split(max(1, _CHUNK_BYTES * len(x) // x.nbytes))
-        elif x.numel() > 0:
+        else:
             chunks.append(x)
     for bucket in buckets(dict(enumerate(chunks)), _CHUNK_BYTES):
         yield list(bucket.values()), tuple(Transfer(peer, leaf=i) for i in range(len(bucket)))
