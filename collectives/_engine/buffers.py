@@ -120,6 +120,4 @@ def _materialize(tensor: Tensor) -> Tensor:
         # storage.
         buffer = torch.empty(tensor.shape, dtype=tensor.dtype, device=tensor.device)
         return buffer.copy_(tensor)
-    if tensor.is_neg() or tensor.is_conj():
-        tensor = tensor.resolve_conj().resolve_neg()
-    return tensor.contiguous()
+    return tensor.resolve_conj().resolve_neg().contiguous()
