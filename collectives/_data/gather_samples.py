@@ -234,7 +234,9 @@ def gather_samples(
         _check_manifests(manifests)
         specs, skeleton = _find_structure(manifests)
         counts = [other.num_rows for other in manifests]
-        selection = select_rows(_gather_ids(local_ids, manifests, exchange), counts, exchange.rank)
+        selection = select_rows(
+            _gather_ids(local_ids, manifests, counts, exchange), counts, exchange.rank
+        )
         # An index that appears on two ranks is only guaranteed to be the same sample if it came
         # from a DistributedSampler.
         if loader is not None and manifest.shard is None:
@@ -423,10 +425,11 @@ def _find_structure(manifests: list[_SampleManifest]) -> tuple[Mapping[str, Fiel
     return specs, skeleton
 
 
-def _gather_ids(local_ids: Vector, manifests: list[_SampleManifest], exchange: Exchange) -> Vector:
+def _gather_ids(
+    local_ids: Vector, manifests: list[_SampleManifest], counts: list[int], exchange: Exchange
+) -> Vector:
     """Concatenate the ids from all ranks."""
     if all(manifest.has_int64_ids for manifest in manifests):
-        counts = [manifest.num_rows for manifest in manifests]
         return relay_gather(exchange, NAME, torch.from_numpy(local_ids), counts, dst=None).numpy()
     ids = _gather_list(local_ids.tolist(), exchange, dst=None)
     examples = dict(zip(map(type, ids), ids, strict=True))
