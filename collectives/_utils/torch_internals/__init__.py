@@ -548,11 +548,10 @@ def name_of_group(group: dist.ProcessGroup) -> str:
 
 @explain_missing_names()
 def default_store() -> Store:
-    """Return the default group's store."""
-    group = dist.group.WORLD
-    # A ProcessGroup subclass might not have its own store.
-    if type(group) is dist.ProcessGroup:
-        return group.get_group_store()
+    """Return the default group's store.
+
+    We can't use the public ``get_group_store``, since a ProcessGroup subclass may not have its own.
+    """
     return dist.distributed_c10d._get_default_store()
 
 
