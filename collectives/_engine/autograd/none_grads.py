@@ -60,15 +60,20 @@ def propagate_none_grads(ctx: Any) -> None:
         _prepare_for_none(parent)
 
 
+def prepare_enclosing_checkpoint() -> None:
+    """Let ``None`` leave a reentrant checkpoint, if one is rerunning the calling exchange.
+
+    The checkpoint's nested backward pass ends at copies of its inputs, so we can't follow ``None``
+    from there to the rest of the graph.
+    """
+    if node := running_node():
+        propagate_none_grads(node)
+
+
 def _prepare_for_none(node: Any) -> None:
     if node is None or _PREPARED in node.metadata:
         return
     node.metadata[_PREPARED] = True
-    if hasattr(node, "variable"):
-        leaf = node.variable
-        if isinstance(leaf, torch.nn.Parameter) and is_sharded_parameter(leaf):
-            node.register_prehook(partial(_fill_none_grad, leaf))
-        return
     # Pass None through the identity nodes that FSDP2 and module backward hooks insert.
     if is_hook_node(node):
         node.set_materialize_grads(False)
@@ -78,8 +83,11 @@ def _prepare_for_none(node: Any) -> None:
         node.set_materialize_grads(True)
     else:
         add_filter(node)
+    leaf = getattr(node, "variable", None)
+    if isinstance(leaf, torch.nn.Parameter) and is_sharded_parameter(leaf):
+        node.register_prehook(partial(_fill_none_grad, leaf))
     # Stop at sparse embeddings. They're never sharded, and SparseAdam rejects dense zeros.
-    if not is_sparse_embedding_node(node):
+    if node.next_functions and not is_sparse_embedding_node(node):
         node.register_hook(_follow_none_grads)
 
 

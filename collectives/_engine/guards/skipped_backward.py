@@ -113,7 +113,7 @@ class _Watch:
             node = stack.pop()
             if node is None:
                 continue
-            if hasattr(node, "variable"):
+            if hasattr(node, "variable") and not node.next_functions:
                 leaves.append(node.variable)
                 # Without a chain, a pipeline stage that drops the result frees its graph.
                 if not self._is_chained:

@@ -10,6 +10,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 from torch.testing import assert_close
+from torch.utils.checkpoint import checkpoint
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring, functional
@@ -62,6 +63,7 @@ class Root(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, x: Tensor) -> Tensor:
         ctx.save_for_backward(x)
+        ctx.variable = "x"  # A leaf's node has an attribute with this name.
         return x.sqrt()
 
     @staticmethod
@@ -83,6 +85,23 @@ def test_metric_that_is_first_logged_in_a_later_step_adds_no_gradient() -> None:
         ring.join(loss).backward()
         assert_close(weight.grad, torch.full((2,), 3.0))
         assert unused.grad is None
+
+
+@pytest.mark.ranks(2, timeout=60)
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize("num_checkpoints", [0, 1, 2])
+def test_none_leaves_reentrant_checkpoints(rank: int, num_checkpoints: int, is_async: bool) -> None:
+    ring = Exchange(Ring, RawDDPAdapter())
+
+    def broadcast(x: Tensor) -> Any:
+        return ring.broadcast(x, 0, async_op=True).wait() if is_async else ring.broadcast(x, 0)
+
+    function = broadcast
+    for _ in range(num_checkpoints):
+        function = partial(checkpoint, function, use_reentrant=True)
+    weight = nn.Parameter(torch.tensor(1.0 - rank))
+    ring.join(function(Root.apply(weight))).backward()
+    assert_close(weight.grad, torch.tensor(1.0) if rank == 0 else None)
 
 
 @pytest.mark.ranks(2, timeout=60)
