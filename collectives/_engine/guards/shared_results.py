@@ -186,10 +186,10 @@ def _count_holders(
     The number is 0 if the input bypasses the collectives, and ``None`` if we can't tell. With
     ``same_loss``, an input that bypasses them must be a copy itself, so that path is ignored.
     """
-    wanted = {get_gradient_edge(x).node for x in inputs}
     groups = {copies.global_ranks() for copies in _live_copies}
-    if not wanted or not (same_loss or any(len(ranks) != 1 for ranks in groups)):
+    if not inputs or not (same_loss or any(len(ranks) != 1 for ranks in groups)):
         return set()
+    wanted = {get_gradient_edge(x).node for x in inputs}
     by_input: defaultdict[object, set[_Holders | None]] = defaultdict(set)
     seen = set()
     not_local = set(wanted)

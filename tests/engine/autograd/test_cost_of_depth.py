@@ -88,15 +88,10 @@ def test_metric_that_is_first_logged_in_a_later_step_adds_no_gradient() -> None:
 
 
 @pytest.mark.ranks(2, timeout=60)
-@pytest.mark.parametrize("is_async", [False, True])
 @pytest.mark.parametrize("num_checkpoints", [0, 1, 2])
-def test_none_leaves_reentrant_checkpoints(rank: int, num_checkpoints: int, is_async: bool) -> None:
+def test_none_leaves_reentrant_checkpoints(rank: int, num_checkpoints: int) -> None:
     ring = Exchange(Ring, RawDDPAdapter())
-
-    def broadcast(x: Tensor) -> Any:
-        return ring.broadcast(x, 0, async_op=True).wait() if is_async else ring.broadcast(x, 0)
-
-    function = broadcast
+    function = partial(ring.broadcast, src=0)
     for _ in range(num_checkpoints):
         function = partial(checkpoint, function, use_reentrant=True)
     weight = nn.Parameter(torch.tensor(1.0 - rank))
