@@ -22,6 +22,7 @@ from pathlib import Path
 import pytest
 import torch
 
+from tests.support import local_ray
 from tests.support.cells import RUNTIMES, runtimes
 from tests.support.docs import blocks, script
 from tests.support.hosts import Cluster, missing_requirement
@@ -133,8 +134,10 @@ def mpirun(_: str, train: list[str]) -> list[Command]:
 
 def ray(_: str, train: list[str]) -> list[Command]:
     needs("ray")
-    quiet = {"RAY_AUTH_MODE": "disabled", "RAY_USAGE_STATS_ENABLED": 0}
-    return [([sys.executable, *train], {**quiet, "HOME": train[-1], "UNDER_RAY": 1})]
+    if reason := local_ray.missing_requirement():
+        pytest.skip(reason)
+    command, variables = local_ray.isolate([sys.executable, *train], home=Path(train[-1]))
+    return [(command, {**variables, "UNDER_RAY": 1})]
 
 
 def framework(runtime: str, train: list[str]) -> list[Command]:
