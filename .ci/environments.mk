@@ -86,6 +86,10 @@ $(WITH_OWN_TORCH:=/installed): %/installed: %/$(CREATED) pyproject.toml constrai
 	$(INSTALL) -c constraints.txt --no-deps open-clip-torch  # We only use its losses.
 	touch $@
 
+.venv-cuda/diffusers: .venv-cuda/installed
+	$(INSTALL) -c $(@D)/constraints.txt diffusers
+	touch $@
+
 # MONAI and PyTorch Geometric fail to import with torch 2.16, which removed TorchScript.
 # Use --no-deps because the dependencies we need are already installed, and litgpt would downgrade some.
 .venv-cuda-older/third-party: .venv-cuda-older/installed

@@ -27,19 +27,19 @@ test-extras: .venv-cpu
 test-slow: .venv-cpu
 	OMP_NUM_THREADS=1 $(BIN)/python $(PYTEST) -m "$(ON_CPUS) and slow" $(ARGS)
 
-# Three of the examples need timm, MONAI or diffusers, which aren't in .venv-cpu.
+# Two of the examples need timm or diffusers, which aren't in .venv-cpu.
 EXAMPLES := exchange_lightning exchange_fabric long_context dpo fields segmentation video \
 	sequence waves forces experts experts_fsdp classes diloco gossip \
 	losses accumulation biased_attention pipeline tiles stencils deploy validate
-FIT_RETRIEVER := .venv-cuda-older/bin/python examples/embeddings.py fit --config examples/embeddings.yaml
+FIT_RETRIEVER := .venv-cuda/bin/python examples/embeddings.py fit --config examples/embeddings.yaml
 examples: export OMP_NUM_THREADS = 1
-examples: .venv-cuda-older/third-party
-	.venv-cuda-older/bin/torchrun --standalone --local-addr 127.0.0.1 --nproc-per-node 2 examples/exchange_torchrun.py
-	.venv-cuda-older/bin/torchrun --standalone --local-addr 127.0.0.1 --nproc-per-node 2 examples/sft.py
+examples: .venv-cuda/diffusers
+	.venv-cuda/bin/torchrun --standalone --local-addr 127.0.0.1 --nproc-per-node 2 examples/exchange_torchrun.py
+	.venv-cuda/bin/torchrun --standalone --local-addr 127.0.0.1 --nproc-per-node 2 examples/sft.py
 	$(FIT_RETRIEVER) --trainer.devices 3 --trainer.max_steps 10
 	$(FIT_RETRIEVER) --trainer.devices 2 --ckpt_path lightning_logs/embeddings/last.ckpt
-	.venv-cuda-older/bin/python examples/pipeline.py --data-axis
-	set -ex; for name in $(EXAMPLES); do .venv-cuda-older/bin/python examples/$$name.py; done
+	.venv-cuda/bin/python examples/pipeline.py --data-axis
+	set -ex; for name in $(EXAMPLES); do .venv-cuda/bin/python examples/$$name.py; done
 
 matrix: python-before-3.15 .venv-cpu .venv-cpu/matrix .venv-mpi/installed .venv-cuda-older/third-party
 	OMP_NUM_THREADS=1 MPI_BIN="$(CURDIR)/.venv-mpi/bin" $(BIN)/python -m pytest -m "(matrix or cell) and not accelerator and not third_party and not hosts" $(ARGS) $(OR_NONE_SELECTED)

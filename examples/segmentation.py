@@ -1,12 +1,12 @@
-"""Train and validate MONAI's 3-D U-Net with a Dice loss, splitting every volume across ranks.
+"""Train and validate a 3-D U-Net with a Dice loss, splitting every volume across ranks.
 
-    pip install monai
     python examples/segmentation.py --devices 2
     python examples/segmentation.py --devices 8 --accelerator gpu --size 512
 
-The network, loss and metrics come straight from MONAI and run on sharded tensors. The data consists
-of noisy volumes containing spheres. After training, the script repeats the run in a single process,
-compares the losses, gradients and metrics, and saves a plot to segmentation.png.
+The network and the loss are plain PyTorch, and the metrics come from torchmetrics. All three run
+unchanged on sharded tensors. The data consists of noisy volumes containing spheres. After training,
+the script repeats the run in a single process, compares the losses, gradients and metrics, and
+saves a plot to segmentation.png.
 """
 
 from __future__ import annotations
@@ -15,39 +15,63 @@ import argparse
 import copy
 from typing import Any
 
-import numpy as np
 import torch
 from lightning import Callback, LightningModule, Trainer
 from matplotlib import pyplot
-from monai.data import create_test_image_3d
-from monai.losses import DiceLoss
-from monai.metrics import DiceMetric, MeanIoU
-from monai.networks.nets import UNet
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, TensorDataset
+from torchmetrics.segmentation import DiceScore, MeanIoU
 
 from adapters.lightning import LightningAdapter
 from collectives import Exchange, Mesh, distributed_sampler
 from collectives.parallel import domain_parallel, full_tensor, set_gather_debug_mode
 
 LEARNING_RATE = 0.01
-criterion = DiceLoss(to_onehot_y=True, softmax=True)
+
+
+def block(inputs: int, outputs: int, stride: int = 1) -> nn.Module:
+    convolution = nn.Conv3d(inputs, outputs, 3, stride, padding=1, bias=False)
+    return nn.Sequential(convolution, nn.InstanceNorm3d(outputs, affine=True), nn.ReLU())
+
+
+class Level(nn.Module):
+    """One level of a U-Net, which adds what ``inner`` finds at half the resolution."""
+
+    def __init__(self, channels: int, inner: nn.Module) -> None:
+        super().__init__()
+        self.down = block(channels, 2 * channels, stride=2)
+        self.inner = inner
+        self.up = nn.ConvTranspose3d(2 * channels, channels, 2, stride=2)
+        self.merge = block(2 * channels, channels)
+
+    def forward(self, x: Tensor) -> Any:
+        coarse = self.up(self.inner(self.down(x)))
+        return self.merge(torch.cat([x, coarse], dim=1))
+
+
+def criterion(logits: Tensor, labels: Tensor) -> Tensor:
+    """Return the Dice loss of the foreground."""
+    foreground = logits.softmax(1)[:, 1]
+    return 1 - 2 * (foreground * labels).sum() / (foreground.sum() + labels.sum())
 
 
 class Validation:
-    """Accumulates MONAI's metrics. Like the loss, this is ordinary single-process code."""
+    """Accumulates the metrics. Like the loss, this is ordinary single-process code."""
 
     def __init__(self) -> None:
-        self.metrics = {"Dice": DiceMetric(), "IoU": MeanIoU()}
+        # Every rank gets the metrics of the full volumes, so there's nothing left to synchronize.
+        options: dict[str, Any] = {"include_background": False, "sync_on_compute": False}
+        self.metrics = {
+            "Dice": DiceScore(2, input_format="index", **options),
+            "IoU": MeanIoU(2, input_format="index", **options),
+        }
 
     def update(self, logits: Tensor, labels: Tensor) -> None:
-        # MONAI's AsDiscrete would be exact too, but it gathers the logits to create a MetaTensor.
-        foreground = logits.argmax(1, keepdim=True)
         for metric in self.metrics.values():
-            metric(foreground, labels)
+            metric.to(logits.device).update(logits.argmax(1), labels)
 
     def compute(self) -> dict[str, float]:
-        return {name: metric.aggregate().item() for name, metric in self.metrics.items()}
+        return {name: metric.compute().item() for name, metric in self.metrics.items()}
 
 
 class Segmenter(LightningModule):
@@ -117,15 +141,17 @@ def flat_gradients(model: nn.Module) -> Tensor:
 
 
 def make_volumes(count: int, size: int, seed: int) -> TensorDataset:
-    """Return volumes and their labels, both of shape ``(count, 1, size, size, size)``."""
-    options = {"rad_min": size // 12, "rad_max": size // 5, "num_seg_classes": 1}
-    state = np.random.RandomState(seed)
-    masks = [
-        create_test_image_3d(size, size, size, **options, random_state=state)[1]
-        for _ in range(count)
-    ]
-    labels = torch.tensor(np.stack(masks)).unsqueeze(1)
-    return TensorDataset(labels + torch.tensor(state.randn(*labels.shape)).float(), labels)
+    """Return volumes of shape ``(count, 1, size, size, size)``, and a label for each voxel."""
+    generator = torch.Generator().manual_seed(seed)
+    axis = torch.linspace(0, 1, size)
+    voxels = torch.stack(torch.meshgrid(axis, axis, axis, indexing="ij"), dim=-1)
+    labels = torch.zeros(count, size, size, size, dtype=torch.long)
+    for label in labels:
+        for center in torch.rand(12, 3, generator=generator):
+            radius = 0.08 + 0.12 * torch.rand((), generator=generator)
+            label[(voxels - center).norm(dim=-1) < radius] = 1
+    noise = torch.randn(labels.shape, generator=generator)
+    return TensorDataset((labels + noise).unsqueeze(1), labels)
 
 
 def train_single_process(
@@ -173,15 +199,13 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--devices", type=int, default=2, help="number of ranks")
     parser.add_argument("--accelerator", default="cpu", help="cpu or gpu")
-    parser.add_argument("--size", type=int, default=64, help="voxels per edge, a multiple of 4")
+    parser.add_argument("--size", type=int, default=32, help="voxels per edge, a multiple of 4")
     parser.add_argument("--epochs", type=int, default=5, help="number of passes over 8 volumes")
     args = parser.parse_args()
 
     set_gather_debug_mode("error")  # Raise an error if an operation gathers a large sharded tensor.
     torch.manual_seed(0)
-    model = UNet(
-        3, in_channels=1, out_channels=2, channels=(8, 16, 32), strides=(2, 2), num_res_units=2
-    )
+    model = nn.Sequential(block(1, 8), Level(8, Level(16, block(32, 32))), nn.Conv3d(8, 2, 1))
     original = copy.deepcopy(model)
     train, val = make_volumes(8, args.size, seed=0), make_volumes(2, args.size, seed=1)
 
@@ -199,10 +223,6 @@ def main() -> None:
     )
     trainer.fit(module)
 
-    # Destroy the process group first, or MONAI's metrics would wait for the other ranks during the
-    # single-process run.
-    if torch.distributed.is_initialized():
-        torch.distributed.destroy_process_group()
     if trainer.is_global_zero:
         single = train_single_process(
             original, train, val, args.epochs, trainer.strategy.root_device
