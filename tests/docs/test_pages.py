@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import re
+import tomllib
 
 import pytest
 import torch
 
 import collectives.functional  # noqa: F401  (This registers the operators.)
-from tests.support.docs import PAGES, ROOT, blocks, sections
+from tests.support.docs import PAGES, ROOT, blocks, sections, table
 
 CHINESE = {
     "README.md": "docs/zh/index.md",
@@ -72,6 +73,13 @@ def test_picture_of_the_layers_matches_the_contract() -> None:
     # At least three spaces separate the packages of a layer from their description.
     drawn = [line.partition("   ")[0].split() for line in picture.splitlines()]
     assert drawn == layers
+
+
+def test_all_extras_are_listed() -> None:
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
+    rows = table("docs/platforms.md", "Installation extras")
+    listed = {name for extras, _ in rows for name in QUOTED.findall(extras)}
+    assert listed == set(project["optional-dependencies"])
 
 
 def test_all_registered_operators_are_listed() -> None:
