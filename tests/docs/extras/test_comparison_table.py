@@ -1,4 +1,7 @@
-"""Runs each cell of the comparison table in ``docs/alternatives.md`` on two DDP ranks."""
+"""Runs each cell of the comparison table in ``docs/alternatives.md`` on two DDP ranks.
+
+The README's table has to agree with these cells.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,7 @@ from tests.support.comparison_table import (
     our_exchange,
     our_gather,
 )
-from tests.support.docs import ROOT
+from tests.support.docs import ROOT, table
 from tests.support.lightning_runners import make_runtime
 
 
@@ -86,6 +89,22 @@ def read_table() -> dict[str, dict[str, str]]:
 def test_every_cell_has_a_test() -> None:
     columns = {row: list(cells) for row, cells in read_table().items()}
     assert columns == {row: ["This library", *RIVALS] for row in CASES}
+
+
+def test_readme_only_repeats_tested_cells() -> None:
+    *mismatches, (_, ours, theirs) = table("README.md", "Why not Lightning's gather?")
+    tested = read_table()
+    for row, *cells in mismatches:
+        of_our_gather = tested[row]["This library"].partition(";")[0]
+        assert cells == [of_our_gather, tested[row]["Lightning's `self.all_gather`"]]
+
+    # test_comparison_with_lightning in tests/data/test_resuming.py measures these results.
+    rows = table("benchmarks/README.md", "Other measurements")
+    our_result, their_result = (result for what, result, _ in rows if what.startswith("Resuming"))
+    assert ours.endswith("continues exactly")
+    assert our_result.startswith("0 extra samples, 0 skipped")
+    assert theirs.endswith("repeats and skips samples")
+    assert re.match(r"[1-9]\d* extra samples, [1-9]\d* skipped", their_result)
 
 
 @pytest.mark.matrix
