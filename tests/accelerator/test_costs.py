@@ -19,7 +19,7 @@ from adapters.lightning import LightningAdapter
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Mesh, Ring, functional, gather_samples
 from collectives.nn import ClipLoss, ring_attention, scan_states
-from tests.support import accelerator, cuda_emulator
+from tests.support import accelerator, cuda_emulator, docs
 
 pytestmark = pytest.mark.emulator
 
@@ -266,6 +266,22 @@ def test_messages_along_an_axis_are_sent_on_its_communicator() -> None:
     _ = mesh.permute(x.detach(), [(rank, (rank + 1) % 8) for rank in range(8)])
     assert cuda_emulator.communicators()[1].send_peers == 1
     assert cuda_emulator.communicators()[2] == of_axis
+
+
+@pytest.mark.slow
+@accelerator.ranks(8, timeout=240)
+def test_memory_of_the_mesh_in_the_guide() -> None:
+    mesh = Exchange(Mesh((2, 4), axes=("data", "context")), RawDDPAdapter())
+    x = torch.randn(2, 2, 8, 8, device=mesh.device, requires_grad=True)
+    features = ring_attention(x, x, x, mesh, axis="context").flatten(1)
+    loss = ClipLoss(mesh, axis="data")(features, features.flip(1), 10.0)
+    _ = mesh.all_reduce(loss.detach())
+    mesh.join(loss).backward()
+
+    _, *ours = cuda_emulator.communicators()
+    mib_by_size = {c.size: c.memory // 2**20 for c in ours}
+    shown = [int(row[-1]) for row in docs.table("docs/gpus.md", "Communicator memory usage")[-3:]]
+    assert shown == [mib_by_size[size] for size in (4, 2, 8)]
 
 
 class Contrastive(lightning.LightningModule):
