@@ -23,7 +23,7 @@ CONTRASTIVE = "docs/howto/contrastive.md"
 EDGES = [[12], [1, 10, 1], [0, 5, 0, 7, 0]]
 THIRDS = [4, 4, 4]
 # Identifies the block on each page that has the imports and the inputs.
-SETUP = {SEQUENCES: "import ring_attention", CONTRASTIVE: "import ClipLoss"}
+SETUP = {SEQUENCES: "import ring_attention", CONTRASTIVE: "import ClipLoss, SigLipLoss"}
 
 
 def find_block(page: str, marker: str) -> str:
