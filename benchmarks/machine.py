@@ -18,9 +18,10 @@ PACKAGES = ("torch", "torch-collectives", "lightning", "transformers")
 
 
 def describe_cpu_machine() -> str:
-    """Return a phrase that names the CPU, the operating system and the torch version."""
+    """Return a phrase that names the CPU, the operating system and the software versions."""
     cpu = torch.cpu.get_capabilities()["cpu_name"]
-    return f"{os.cpu_count()} cores ({cpu}), with {platform.system()} and torch {torch.__version__}"
+    versions = f"Python {platform.python_version()} and torch {torch.__version__}"
+    return f"{os.cpu_count()} cores ({cpu}), with {platform.system()}, {versions}"
 
 
 def describe_gpu_machine() -> str:

@@ -2,8 +2,8 @@
 
 A trial is a single process, so it starts a `TorchTrainer` for its ranks. Each trial reserves three
 CPUs: one for `trial` and one per rank. On a two-core machine, call `ray.init(num_cpus=3)` first.
-The script is tested on CPUs on a single node. At startup, Ray contacts the cloud providers' metadata
-addresses. See docs/howto/launching.md to prevent that.
+The script is tested on CPUs on a single node. At startup, Ray contacts the cloud providers'
+metadata addresses. See docs/howto/launching.md to prevent that.
 
     pip install "ray[train]"
     python examples/train_tune.py
