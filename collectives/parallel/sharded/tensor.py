@@ -93,9 +93,10 @@ class ShardedTensor(Tensor):
 
     All ranks that share the tensor must run the same operations on it and compute the same loss.
     Any plain tensor you combine it with must be identical on those ranks, and a check raises
-    ``ExchangeMismatch`` if it isn't. Like Python numbers, 0-D tensors aren't checked. After
-    ``backward()``, the **mean** of a parameter's ``grad`` across ranks, which is what DDP computes,
-    equals the single-process gradient.
+    ``ExchangeMismatch`` if it isn't. Parameters and 0-D tensors aren't checked, and on GPUs the
+    check only runs in a converted model's first few calls. After ``backward()``, the **mean** of a
+    parameter's ``grad`` across ranks, which is what DDP computes, equals the single-process
+    gradient.
 
     Unlike with ``DTensor``, :func:`to_local` and :func:`full_tensor` are functions rather than
     methods. They also accept plain tensors, which is what you get instead of sharded ones when
