@@ -36,6 +36,7 @@ from ..._protocol.description import Label
 from ..._runtime.context import Context
 from ..._utils.call_site import find_direct_caller
 from ..._utils.capture import is_capturing
+from ..._utils.compiler import disable_compile
 from ..._utils.torch_internals.fsdp2 import uses_fsdp2
 from ..call import Call
 from ..communicator import Communicator
@@ -103,6 +104,7 @@ def after_recording(
     skipped_backward.watch_backward(call, label, flow, inputs, outputs)
 
 
+@disable_compile  # After a graph break, Dynamo may run the caller eagerly and then compile this.
 def after_collective(
     communicator: Communicator,
     name: str,
