@@ -337,15 +337,15 @@ def mpi_exchange(peer: int, to_left: Tensor, to_right: Tensor) -> Call:
     return exchange
 
 
+def _new_group() -> dist.ProcessGroup:
+    group = dist.new_group()
+    assert isinstance(group, dist.ProcessGroup)  # Every rank is a member.
+    return group
+
+
 if __name__ == "__main__":  # Each rank starts here when launched by mpirun.
     equalize_conditions()
     with RawDDPAdapter(device="cpu", timeout=60):
         serialized = json.dumps(measure_ring())
         if dist.get_rank() == 0:
             Path(sys.argv[1]).write_text(serialized)
-
-
-def _new_group() -> dist.ProcessGroup:
-    group = dist.new_group()
-    assert isinstance(group, dist.ProcessGroup)  # Every rank is a member.
-    return group
