@@ -153,7 +153,7 @@ def mean_of_optional_metric(ring: Exchange, x: Tensor) -> Tensor:
 
 HINTS["metric_that_one_rank_is_missing"] = Hint(
     mistake=lambda ring, x: ring.all_reduce({"metric": x.mean()} if len(x) else {}, "mean"),
-    words="Zeros would change a mean, so reduce a sum and a count instead, and divide them",
+    words="reduce a sum and a count instead, and divide the sum by the count",
     fixed=mean_of_optional_metric,
     single_process=lambda batches: [torch.cat(batches).mean()] * 3,
     batch_sizes=(3, 0, 2),

@@ -42,7 +42,7 @@ def test_the_node_of_a_leaf() -> None:
     check(
         "variable",
         dir(torch.autograd.graph.get_gradient_edge(x).node),
-        "_engine.autograd.none_grads:propagate_none_grads",
+        "_engine.autograd.none_grads:_prepare_for_none",
         "_engine.autograd.gradient_masks:_key",
         "_engine.guards.fsdp_order:_find_usages",
         "_engine.guards.constant_loss:is_constant",
