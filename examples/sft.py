@@ -1,5 +1,6 @@
 """Fine-tune SmolLM2 with TRL's SFTTrainer, with each sequence sharded across devices.
 
+    pip install trl
     torchrun --nproc-per-node 2 examples/sft.py
     torchrun --nproc-per-node 4 examples/sft.py --replicas 2
     python examples/sft.py --unconverted
