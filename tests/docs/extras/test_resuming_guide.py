@@ -2,6 +2,7 @@
 
 import shutil
 import textwrap
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -14,7 +15,7 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 from adapters.fabric import FabricAdapter
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring, SeededDataset, global_batch_sampler
-from collectives.nn import global_mean
+from collectives.nn import ClipLoss, global_mean
 from examples import resume
 from tests.support import docs
 from tests.support.lightning_runners import make_runtime
@@ -49,7 +50,7 @@ def recipe(section, name):
     """Return a function from one of the page's sections."""
     text = docs.sections(PAGE)[section]
     (code,) = [x.partition("```")[0] for x in text.split("```python\n")[1:] if f"def {name}(" in x]
-    names = {"dataset": DATASET, "SEED": 0, "SAVE_EVERY": 1}
+    names = {"SEED": 0, "SAVE_EVERY": 1}
     namespace = {**vars(resume), **names}
     exec(code, namespace)
     return namespace[name]
@@ -198,7 +199,9 @@ def test_recipes_for_what_lightning_doesnt_restore(moment, rank, tmp_path, monke
 
     def save_every_batch(self, batch, batch_idx):
         recipe(GAPS, "on_train_batch_start")(self, batch, batch_idx)
-        if rank == 0:
+        if self.global_step == 0:  # A run that forgot ckpt_path must not overwrite it right away.
+            assert not Path("last.ckpt").exists()
+        elif rank == 0:
             shutil.move("last.ckpt", f"saved-{self.global_step}.ckpt")
 
     def fit(path=None, saver=None, **hooks):
@@ -230,6 +233,22 @@ def test_epoch_mean_is_the_mean_over_samples():
     assert logged == [9, 1.5, 3]
 
 
+@pytest.mark.ranks(2)
+def test_epoch_mean_of_a_contrastive_loss(rank):
+    module = make_module(WithEverything, log_epoch_mean=recipe(GAPS, "log_epoch_mean"))
+    module.ring = Exchange(Ring, RawDDPAdapter())
+    alone = Exchange(Ring, RawDDPAdapter(alone=True))
+    logged, expected = [], []
+    module.log = lambda _name, value: logged.append(value)
+    for batch_idx, sizes in enumerate([[5, 2], [0, 3]]):
+        pairs = torch.randn(2, sum(sizes), 4)
+        expected += [ClipLoss(alone)(*pairs, logit_scale=1.0)] * sum(sizes)
+        images, texts = pairs.split(sizes, dim=1)[rank]
+        loss = ClipLoss(module.ring)(images, texts, logit_scale=1.0)
+        module.log_epoch_mean(loss.expand(module.ring.all_reduce(len(images))), batch_idx)
+    torch.testing.assert_close(logged[-1], torch.stack(expected).mean())
+
+
 # ---- other recipes -------------------------------------------------------------------------------
 
 
@@ -241,7 +260,7 @@ def test_fewer_samples_than_ranks():
     sampler = global_batch_sampler(
         dataset, module.ring, batch_size=16, replicate=(), allow_empty=True
     )
-    collate_fn = recipe(section, "collate")
+    collate_fn = partial(recipe(section, "collate"), dummy=dataset[0])
     loader = DataLoader(SeededDataset(dataset), batch_sampler=sampler, collate_fn=collate_fn)
     module.train_dataloader = lambda: loader
     make_runtime("Trainer", max_epochs=3, use_distributed_sampler=True).fit(module)
