@@ -12,6 +12,7 @@ from lightning import LightningModule
 from torch import Tensor, nn
 from torch.nn.functional import normalize
 from torch.nn.parallel import DistributedDataParallel
+from torch.optim.swa_utils import update_bn
 from torch.testing import assert_close
 from torch.utils.data import DataLoader, TensorDataset
 
@@ -156,9 +157,32 @@ def test_batch_norm_in_eval_mode_runs_on_one_rank() -> None:
     assert_close(actual, nn.BatchNorm1d(3).eval()(x))
 
 
-def test_sync_batch_norm_would_replace_the_layer() -> None:
-    converted = nn.SyncBatchNorm.convert_sync_batchnorm(guide.GlobalBatchNorm(3))
-    assert type(converted) is nn.SyncBatchNorm
+def test_batch_norm_with_stochastic_weight_averaging() -> None:
+    batches = torch.randn(3, 5, 3)
+    reference = nn.BatchNorm1d(3)
+    update_bn(batches, reference)
+
+    def program(adapter: Adapter) -> dict[str, Any]:
+        layer = guide.GlobalBatchNorm(3)
+        update_bn(batches.split([4, 1], dim=1)[adapter.rank], layer)
+        return layer.state_dict()
+
+    assert_close(simulate(2, program), [reference.state_dict()] * 2)
+
+
+def test_batch_norm_has_second_derivatives_before_an_in_place_layer() -> None:
+    def penalized_gradient(layer: type[nn.Module], x: Tensor) -> Tensor:
+        x = x.clone().requires_grad_()
+        loss = nn.Sequential(layer(3), nn.ReLU(inplace=True), layer(3)).double()(x).sin().sum()
+        (gradient,) = torch.autograd.grad(loss, x, create_graph=True)
+        (loss + gradient.square().sum()).backward()
+        return x.grad
+
+    torch.manual_seed(0)
+    x = torch.randn(6, 3, dtype=torch.float64)
+    shards = x.split([0, 6])
+    actual = simulate(2, lambda a: penalized_gradient(guide.GlobalBatchNorm, shards[a.rank]))
+    assert_close(torch.cat(actual), penalized_gradient(nn.BatchNorm1d, x))
 
 
 # ---- nearest neighbors ---------------------------------------------------------------------------
