@@ -100,8 +100,7 @@ def update_docs(suites: Sequence[str]) -> None:
         except NotMeasuredError as error:
             print(f"Skipped {suite}: {error}\n")
             continue
-        if suite in TIMED_SUITES:
-            text += f"\n\nFrom `make bench ARGS={suite}` on {describe_cpu_machine()}."
+        text += f"\n\nFrom `make bench ARGS={suite}` on {describe_cpu_machine()}."
         replace_section(suite, text)
         print("Updated benchmarks/README.md.\n")
 

@@ -16,7 +16,6 @@ import gc
 import itertools
 import logging
 import os
-import platform
 import sys
 import warnings
 from collections.abc import Callable, Iterator, Sequence
@@ -294,9 +293,7 @@ def report(names: Sequence[str] = tuple(JOBS)) -> str:
         bytecodes = sum(entry.bytecodes for entry in entries)
         files = {entry.file for entry in entries if entry.file.startswith(LIBRARY)}
         rows.append([f"`{name}`", title, f"{bytecodes:,}", f"{len(entries):,}", str(len(files))])
-    table = format_table(["job", "step", "bytecodes", "Python calls", "files of ours"], rows)
-    versions = f"Python {platform.python_version()} and torch {torch.__version__}"
-    return f"{table}\n\nCounted with {versions}."
+    return format_table(["job", "step", "bytecodes", "Python calls", "files of ours"], rows)
 
 
 def main() -> None:

@@ -364,7 +364,7 @@ def report() -> str:
     """Run all the jobs and collectives, and return the tables."""
     counts = format_counts(count_jobs(list(JOBS)))
     footprints = format_footprints({name: measure_collective(name) for name in COLLECTIVES})
-    source = f"Counted on emulated A100s with torch {torch.__version__}."
+    source = "These counts are from emulated A100s."
     simulated = simulated_table()  # Run this last, since we can't fork after starting threads.
     sections = [counts, FOOTPRINT_LEGEND, footprints, source, SIMULATED_LEGEND, simulated]
     return "\n\n".join(sections)
