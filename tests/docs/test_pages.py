@@ -86,3 +86,19 @@ def test_all_registered_operators_are_listed() -> None:
     page = (ROOT / "docs/process_changes.md").read_text("utf-8")
     listed = set(re.findall(r"`(collectives::\w+)`", page))
     assert listed == {f"collectives::{name}" for name in torch.ops.collectives}
+
+
+def test_milliseconds_follow_from_the_wide_benchmark() -> None:
+    wide = [
+        *table("benchmarks/README.md", "Single calls"),
+        *table("benchmarks/README.md", "Single calls that discover repeated shapes"),
+    ]
+    implied = []
+    for _, rival, same_node, _, gloo, *_ in (row for row in wide if row[1].endswith("s")):
+        number, unit = rival.split()
+        milliseconds = float(number) * {"µs": 0.001, "ms": 1}[unit]
+        implied.append([f"{milliseconds * float(ratio):.1f} ms" for ratio in (same_node, gloo, 1)])
+    rows = table("docs/performance.md", "What a call costs")
+    assert rows
+    for title, *times in rows:
+        assert times in implied, title
