@@ -3,7 +3,8 @@
 At startup, Ray asks the cloud providers' metadata addresses which cloud it's in, even with usage
 statistics turned off. It skips that if it finds a cluster configuration in the home directory, so
 we give it an empty one. In case a later version makes other requests, we also run it in a network
-namespace that only has a loopback interface, and fail the test if it tries to get out.
+namespace that only has a loopback interface, and fail the test if it tries to reach an outside
+IPv4 address.
 """
 
 from __future__ import annotations
