@@ -7,6 +7,7 @@ import sys
 import tempfile
 from datetime import timedelta
 
+import torch
 import torch.distributed as dist
 
 # These names are public, although they are missing from __all__.
@@ -60,7 +61,8 @@ def connect_store(launch: Launch, timeout: float) -> Store:
             timeout=timedelta(seconds=timeout),
             wait_for_workers=False,
             multi_tenant=True,  # Reuse a server that this process is already running.
-            use_libuv=sys.platform != "win32",  # On Windows, TCPStore is built without libuv.
+            # Before torch 2.16, Windows builds have no libuv. Since then, turning it off warns.
+            use_libuv=sys.platform != "win32" or torch.__version__ >= "2.16",
         )
     except RuntimeError as error:
         expected = "a free port" if is_master else "rank 0's store"

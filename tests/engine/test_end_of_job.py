@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 from tests.support.background import LIMIT_SECONDS, Start, start_two_ranks
-from tests.support.systems import needs_fork, needs_posix
+from tests.support.systems import HAS_LIBUV, needs_fork
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(2 * LIMIT_SECONDS + 60)]
-needs_torchrun = needs_posix("a torchrun that starts")
+needs_torchrun = pytest.mark.skipif(not HAS_LIBUV, reason="torchrun can't start without libuv.")
 
 PRELUDE = """
 import os, sys, time

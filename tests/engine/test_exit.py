@@ -23,7 +23,7 @@ from torch.distributed import (  # type: ignore[attr-defined]  # not in __all__
 
 from collectives._network.store_health import StoreHealth, read_key
 from collectives._runtime.store_setup import single_process_store
-from tests.support.systems import IS_WINDOWS, needs_hash_store, needs_linux
+from tests.support.systems import HAS_LIBUV, needs_hash_store, needs_linux
 
 # At any moment of the shutdown, one of these abandoned calls returns from C++.
 ABANDONS_CALLS = """
@@ -117,7 +117,7 @@ def test_reading_a_key_neither_blocks_nor_writes(kind: str, tmp_path: Path) -> N
     stores: dict[str, Callable[[], Store]] = {
         "hash": single_process_store,
         "file": partial(FileStore, str(tmp_path / "store"), 1),
-        "tcp": partial(TCPStore, "127.0.0.1", 0, is_master=True, use_libuv=not IS_WINDOWS),
+        "tcp": partial(TCPStore, "127.0.0.1", 0, is_master=True, use_libuv=HAS_LIBUV),
     }
     store = PrefixStore("prefix", stores[kind]())
     assert read_key(store, "key") is None
@@ -148,8 +148,8 @@ def test_unresponsive_store_is_waited_for_once_and_used_again_when_it_recovers()
 
 def test_store_that_is_gone_gets_one_request() -> None:
     """For each request that fails, torch logs a stack trace."""
-    server = TCPStore("127.0.0.1", 0, is_master=True, use_libuv=not IS_WINDOWS)
-    client = mock.Mock(wraps=TCPStore("127.0.0.1", server.port, use_libuv=not IS_WINDOWS))
+    server = TCPStore("127.0.0.1", 0, is_master=True, use_libuv=HAS_LIBUV)
+    client = mock.Mock(wraps=TCPStore("127.0.0.1", server.port, use_libuv=HAS_LIBUV))
     del server
     health = StoreHealth()
     for _ in range(3):
@@ -159,8 +159,8 @@ def test_store_that_is_gone_gets_one_request() -> None:
 
 
 def test_store_that_is_monitored_gets_no_request_once_it_is_gone() -> None:
-    server = TCPStore("127.0.0.1", 0, is_master=True, use_libuv=not IS_WINDOWS)
-    store = PrefixStore("prefix", TCPStore("localhost", server.port, use_libuv=not IS_WINDOWS))
+    server = TCPStore("127.0.0.1", 0, is_master=True, use_libuv=HAS_LIBUV)
+    store = PrefixStore("prefix", TCPStore("localhost", server.port, use_libuv=HAS_LIBUV))
     health = StoreHealth(store)
     assert health.read(store, "key") is None
     del server
@@ -186,7 +186,7 @@ def test_watching_the_store_opens_no_connection_and_leaves_the_client_blocking()
 
 
 def test_store_stays_in_use_if_only_the_watched_connection_closes() -> None:
-    store = TCPStore("127.0.0.1", 0, is_master=True, use_libuv=not IS_WINDOWS)
+    store = TCPStore("127.0.0.1", 0, is_master=True, use_libuv=HAS_LIBUV)
     store.set("key", "value")
     health = StoreHealth(store)
     assert health._probe is not None

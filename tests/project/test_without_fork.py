@@ -1,7 +1,7 @@
 """The README's scripts and three faults, on ranks that start without fork and without torchrun.
 
-Windows has neither, so only this file and ``test_end_of_job.py`` exchange between processes there.
-On every system, ``make test`` runs the README's first example from here.
+Windows can't fork, and its torchrun needs torch 2.16, so most tests with several processes can't
+run there. On every system, ``make test`` runs the README's first example from here.
 """
 
 from __future__ import annotations

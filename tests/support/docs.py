@@ -117,7 +117,7 @@ def check_output(code: str, output: str, default: str = "") -> None:
 def run_command(line: str, bin_directory: Path = Path(sys.executable).parent) -> str:
     """Run a shell command with ``bin_directory`` first on the path, and return its stdout."""
     if IS_WINDOWS:
-        pytest.skip("Windows doesn't have a POSIX shell or a working torchrun.")
+        pytest.skip("Windows doesn't have a POSIX shell.")
     environment = {
         **os.environ,
         "PATH": f"{bin_directory}:{os.environ['PATH']}",

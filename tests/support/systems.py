@@ -12,8 +12,10 @@ from pathlib import Path
 from typing import NoReturn
 
 import pytest
+import torch
 
 IS_WINDOWS = os.name == "nt"
+HAS_LIBUV = not IS_WINDOWS or torch.__version__ >= "2.16"  # torchrun needs it to start.
 _TESTS = Path(__file__).parents[1]
 # These tests refer to signals that Windows doesn't have, so they can't even be imported there.
 _POSIX_ONLY = ["adapters/test_preemption.py", "faults/test_faults.py", "hosts", "slurm"]

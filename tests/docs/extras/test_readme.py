@@ -62,7 +62,7 @@ def run_snippet(name: str, code: str, install_line: str, command: str) -> None:
     check_output(code, run_command(command, bin_directory), default="...")
 
 
-@needs_posix("a POSIX shell and a working torchrun; see test_without_fork.py")
+@needs_posix("a POSIX shell; see test_without_fork.py")
 @pytest.mark.parametrize("name", SNIPPETS)
 def test_snippet_runs_as_shown(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
