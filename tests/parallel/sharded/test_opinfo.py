@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
@@ -21,8 +21,14 @@ WITHOUT_DROPOUT: dict[str, dict[str, Any]] = {
     "nn.functional.multi_head_attention_forward": {"training": False},
     "nn.functional.scaled_dot_product_attention": {"dropout_p": 0.0},
 }
+# Even in a single process, this private kernel reads the wrong memory if a query isn't contiguous.
+CONTIGUOUS_ONLY = "torch.ops.aten._scaled_dot_product_flash_attention_for_cpu"
 DTYPES = torch.float64, torch.complex128, torch.int64  # An operation uses the first that it can.
 MAX_ELEMENTS = 20_000
+
+
+def with_contiguous_input(op: Any) -> Callable[..., Any]:
+    return lambda x, *args, **kwargs: op.op(x.contiguous(), *args, **kwargs)
 
 
 def calls_of(op: Any) -> Iterator[Call]:
@@ -31,13 +37,14 @@ def calls_of(op: Any) -> Iterator[Call]:
         return
     requires_grad = op.supports_autograd and dtype != torch.int64
     initialized = op.name not in UNINITIALIZED
+    out_of_place = with_contiguous_input(op) if op.name == CONTIGUOUS_ONLY else op.op
     torch.manual_seed(0)
     for index, sample in enumerate(op.sample_inputs("cpu", dtype, requires_grad, set_seed=False)):
         args, kwargs = (
             (sample.input, *sample.args),
             sample.kwargs | WITHOUT_DROPOUT.get(op.name, {}),
         )
-        variants = {f"sample {index}": op.op}
+        variants = {f"sample {index}": out_of_place}
         if op.inplace_variant is not None and not sample.broadcasts_input:
             variants[f"in-place sample {index}"] = op.inplace_variant
         for label, function in variants.items():
