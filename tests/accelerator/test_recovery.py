@@ -6,6 +6,7 @@ import re
 from pathlib import Path
 
 import pytest
+import torch
 
 from tests.support.gpu_jobs import run_job
 
@@ -99,6 +100,10 @@ dist.destroy_process_group()
     run_job(PRELUDE + code, tmp_path, num_gpus=2, fails=False, torchrun=[])
 
 
+@pytest.mark.skipif(
+    torch.__version__ < "2.15",
+    reason="Even without this library, the watchdog aborts a rank that exits during a collective.",
+)
 def test_last_collective_can_wait_for_a_slow_save(tmp_path: Path) -> None:
     code = """
 rank = start()
