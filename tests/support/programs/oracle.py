@@ -20,7 +20,18 @@ from collectives.errors import CollectivesError
 from collectives.testing import simulate
 
 from .operations import SameLoss
-from .program import Call, Checkpoint, Grad, Limit, Program, Statement, Trace, Wait, flattened
+from .program import (
+    Call,
+    Checkpoint,
+    Compute,
+    Grad,
+    Limit,
+    Program,
+    Statement,
+    Trace,
+    Wait,
+    flattened,
+)
 from .ranks import run_on_rank
 from .reference import run_single_process
 
@@ -91,6 +102,14 @@ def without_errors(programs: Sequence[Program]) -> list[Program]:
     return [
         x for x in programs if not _may_look_like_a_pipeline(x) or check_simulated(x) != "raises"
     ]
+
+
+def may_take_extremum_of_nan(program: Program) -> bool:
+    """Return whether a NaN may reach a max or min, which NCCL is allowed to ignore."""
+    computes = [x for x in program.statements if isinstance(x, Compute)]
+    functions = {expression.function for x in computes for expression in x.expressions}
+    ops = {getattr(x.operation, "op", None) for x in program.statements if isinstance(x, Call)}
+    return "nan" in functions and not ops.isdisjoint({"max", "min"})
 
 
 def _find_excuse(program: Program, messages: Sequence[str]) -> str | None:
