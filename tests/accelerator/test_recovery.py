@@ -100,9 +100,10 @@ dist.destroy_process_group()
     run_job(PRELUDE + code, tmp_path, num_gpus=2, fails=False, torchrun=[])
 
 
-@pytest.mark.skipif(
+@pytest.mark.xfail(
     torch.__version__ < "2.15",
     reason="Even without this library, the watchdog aborts a rank that exits during a collective.",
+    strict=False,  # It's a race with the unloading of the CUDA runtime.
 )
 def test_last_collective_can_wait_for_a_slow_save(tmp_path: Path) -> None:
     code = """
