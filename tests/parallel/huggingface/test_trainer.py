@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import doctest
 import inspect
+import multiprocessing
 import os
 import pickle
 import random
@@ -370,6 +371,7 @@ def test_equals_single_process(job: str, rank: int, world_size: int, tmp_path: P
 def test_equals_single_process_per_replica(
     job: str, rank: int, world_size: int, tmp_path: Path
 ) -> None:
+    multiprocessing.set_forkserver_preload([__name__])  # Saves each worker seconds of imports.
     compare((JOBS | MORE_JOBS)[job], tmp_path, rank, world_size, mesh_for(world_size))
 
 
