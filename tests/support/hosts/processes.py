@@ -10,6 +10,7 @@ import logging
 import mmap
 import os
 import pickle
+import re
 import signal
 import sys
 import tempfile
@@ -26,6 +27,8 @@ from typing import Any, NoReturn
 _POLL_SECONDS = 0.01
 _PR_SET_PDEATHSIG = 1
 _RECORDS_VARIABLE = "TEST_HOSTS_RECORDS"
+# A fork never frees the objects that it inherits, so Triton's bindings list them as leaks at exit.
+_LEAK_REPORT = re.compile(r"nanobind: leaked .*?/refleaks\.html", re.DOTALL)
 
 
 class Process:
@@ -63,7 +66,7 @@ class Process:
         sys.stdout.flush()
         sys.stderr.flush()
         with warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # Python 3.12 warns about forking with threads.
+            warnings.simplefilter("ignore")  # Python warns about forking with threads.
             self.pid = os.fork()
         if self.pid == 0:
             atexit.register(self._begin_teardown)  # Runs after the handlers that main adds.
@@ -113,7 +116,7 @@ class Job:
         """Return what one process, or all of them, has printed so far."""
         if index is None:
             return "".join(self.output(index) for index in range(len(self.processes)))
-        return self.processes[index].log.read_text(errors="replace")
+        return _LEAK_REPORT.sub("", self.processes[index].log.read_text(errors="replace"))
 
     def records(self) -> list[dict[str, Any]]:
         """Return the values that each process has passed to :func:`record`."""
