@@ -178,11 +178,13 @@ class Primitives:
         tensors = list(chain(*chunks))
         specs = None if expected is None else list(chain(*expected))
         wait = self._run(sends, receives, tensors, specs, aliased_passes=aliased_passes)
+        # After a graph break, torch 2.13 can't take the length of a range with dynamic bounds.
+        num_sources = len(sources)
 
         def by_source() -> Chunks:
             received = wait()
             count = len(self._leaf_indices)
-            return [received[i * count : (i + 1) * count] for i in range(len(sources))]
+            return [received[i * count : (i + 1) * count] for i in range(num_sources)]
 
         return by_source
 
