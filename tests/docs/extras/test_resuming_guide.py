@@ -3,6 +3,7 @@
 import shutil
 import textwrap
 from functools import partial
+from importlib.metadata import version
 from pathlib import Path
 
 import pytest
@@ -104,6 +105,9 @@ def test_dropout(tmp_path):
         assert fit(hook, tmp_path / "last.ckpt").equal(expected) == (hook is seed_step)
 
 
+@pytest.mark.skipif(
+    version("pytorch-metric-learning").startswith("2."), reason="Version 2 doesn't yield batches."
+)
 def test_sampler_from_another_library():
     def batches_in(order, epochs):
         ring = Exchange(Ring, RawDDPAdapter(alone=True))
