@@ -103,7 +103,7 @@ dist.destroy_process_group()
 @pytest.mark.xfail(
     torch.__version__ < "2.15",
     reason="Even without this library, the watchdog aborts a rank that exits during a collective.",
-    strict=False,  # It's a race with the unloading of the CUDA runtime.
+    strict=False,  # The watchdog has its own thread, so the outcome may depend on timing.
 )
 def test_last_collective_can_wait_for_a_slow_save(tmp_path: Path) -> None:
     code = """
