@@ -162,19 +162,17 @@ class PairwiseBackend:
         self._directory = _Directory("", [])
         self._has_started = False
         self._pairs: dict[int, _PairStore] = {}
-        self._backends: dict[int, Any] = {}
+        self._backends: dict[int, Backend] = {}
         self._lock = threading.Lock()
         self._closed = threading.Event()
 
     def send(self, tensors: list[Tensor], peer: int, tag: int, /) -> dist.Work:
         """Post a send to a connected peer."""
-        work: dist.Work = self._backends[peer].send(tensors, int(peer > self._rank), tag)
-        return work
+        return self._backends[peer].send(tensors, int(peer > self._rank), tag)
 
     def recv(self, tensors: list[Tensor], peer: int, tag: int, /) -> dist.Work:
         """Post a receive from a connected peer."""
-        work: dist.Work = self._backends[peer].recv(tensors, int(peer > self._rank), tag)
-        return work
+        return self._backends[peer].recv(tensors, int(peer > self._rank), tag)
 
     def close(self) -> None:
         """Stop listening, and give up on the pairs that are still connecting."""
@@ -287,7 +285,12 @@ class PairwiseBackend:
         if self._closed.is_set():
             return True
         try:
-            socket.create_connection(self._directory.listeners[peer], _PROBE_INTERVAL).close()
+            with socket.create_connection(self._directory.listeners[peer], _PROBE_INTERVAL) as sock:
+                # The kernel closes a dead process's sockets one at a time, so connecting isn't
+                # enough. A live peer answers our hangup with its own, while a dead one resets.
+                with suppress(OSError):  # If it has already been reset, recv() reports that.
+                    sock.shutdown(socket.SHUT_WR)
+                sock.recv(1)
         except ConnectionError:
             return True
         except OSError as error:

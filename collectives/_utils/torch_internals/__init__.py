@@ -615,9 +615,7 @@ def abort_all_groups() -> None:
     dist.distributed_c10d._abort_process_group()
 
 
-def new_gloo_backend(
-    store: Any, rank: int, size: int, device: object, timeout: timedelta
-) -> object:
+def new_gloo_backend(store: Any, rank: int, size: int, device: object, timeout: timedelta) -> Any:
     """Create a gloo backend for sends and receives on the given network device.
 
     The public constructor always creates its own device and starts threads for collectives.

@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import os
 import resource
+import select
 import signal
 import socket
 import sys
@@ -25,9 +26,10 @@ from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring
 from collectives._network.transports import gloo, host, pairwise
 from collectives._network.transports.links import Links
+from collectives._network.transports.nics import SocketAddress
 from collectives._network.transports.pairwise import PairwiseBackend, _Message
 from collectives._protocol.records import encode
-from collectives._protocol.transport import TransportTimeoutError
+from collectives._protocol.transport import ConnectionLostError, TransportTimeoutError
 from collectives._runtime.timeouts import start_daemon
 from collectives.errors import ContextError, ExchangeMismatch, ExchangeTimeout, PeerLost
 from tests.support.connecting import run_at
@@ -124,6 +126,35 @@ def test_rank_that_exits_before_the_startup_barrier_is_named(rank: int) -> None:
         mock.patch.object(PairwiseBackend, "connect", connect_and_let_the_peer_exit).start()
     with pytest.raises(PeerLost, match="rank 1 exited while the ranks were connecting"):
         started_ring()
+
+
+@pytest.mark.parametrize("is_exiting", [True, False], ids=["exiting", "alive"])
+@pytest.mark.ranks(4)
+def test_gloo_error_is_blamed_on_a_peer_only_if_it_is_exiting(rank: int, is_exiting: bool) -> None:
+    """The listener of a killed process can still take connections after gloo's socket is closed."""
+    transport = transport_of(started_ring())
+    if rank == 0:
+        mock.patch.object(pairwise, "new_gloo_backend", side_effect=RuntimeError("closed")).start()
+        expected = pytest.raises(ContextError, match="could not connect to rank 2 over gloo")
+        if is_exiting:
+            transport._pairwise._directory.listeners[2] = listen_until_probed()
+            expected = pytest.raises(ConnectionLostError)
+        with expected:
+            transport.connect(2, time.monotonic() + 20)
+    dist.barrier()
+
+
+def listen_until_probed() -> SocketAddress:
+    """Open a listener that closes once a connection is waiting, without accepting it."""
+    listener, address = pairwise._listen("127.0.0.1", backlog=1)
+
+    def close_once_probed() -> None:
+        with listener:
+            select.select([listener], [], [], 20)
+            time.sleep(0.02)  # Let the prober's connect() return first.
+
+    start_daemon(close_once_probed, "exiting-peer")
+    return address
 
 
 @pytest.mark.ranks(3)
