@@ -313,6 +313,32 @@ def test_waiting_for_a_stalled_peer_takes_one_place_in_its_backlog(rank: int) ->
 
 
 @pytest.mark.ranks(2)
+def test_probe_does_not_wait_out_its_timeout_for_a_live_peer(rank: int) -> None:
+    backend = transport_of(started_ring())._pairwise
+    if rank == 0:
+        with mock.patch.object(pairwise, "_PROBE_INTERVAL", 3600):
+            assert not backend._is_lost(1)
+    dist.barrier()
+
+
+@pytest.mark.ranks(2)
+def test_stalled_peer_is_not_lost_even_if_its_backlog_is_full(rank: int) -> None:
+    ring = started_ring()
+    pid = torch.tensor(os.getpid())
+    dist.broadcast(pid, src=1)
+    if rank == 0:
+        mock.patch.object(pairwise, "_PROBE_INTERVAL", 0.01).start()
+        os.kill(int(pid), signal.SIGSTOP)
+        try:
+            while not is_stopped(int(pid)):
+                time.sleep(0.01)
+            assert not any(transport_of(ring)._pairwise._is_lost(1) for _ in range(10))
+        finally:
+            os.kill(int(pid), signal.SIGCONT)
+    assert ring.shift(torch.tensor(rank)) == 1 - rank
+
+
+@pytest.mark.ranks(2)
 def test_closed_backend_is_freed_without_the_garbage_collector() -> None:
     """Until it's freed, gloo's sockets stay open."""
     gc.disable()
