@@ -286,8 +286,9 @@ class PairwiseBackend:
             return True
         try:
             with socket.create_connection(self._directory.listeners[peer], _PROBE_INTERVAL) as sock:
-                # The kernel closes a dead process's sockets one at a time, so connecting isn't
-                # enough. A live peer answers our hangup with its own, while a dead one resets.
+                # The kernel closes a dead process's sockets one at a time, so its listener may
+                # still be open. To find out, we close our end and wait. A live peer closes its end
+                # too, and a stalled one times out. If the peer is dead, the connection is reset.
                 with suppress(OSError):  # If it has already been reset, recv() reports that.
                     sock.shutdown(socket.SHUT_WR)
                 sock.recv(1)
