@@ -82,7 +82,7 @@ $(WITH_OWN_TORCH:=/installed): %/installed: %/$(CREATED) pyproject.toml constrai
 	$(INSTALL) -c constraints.txt submitit
 	touch $@
 
-.venv-cpu/open-clip: .venv-cpu/installed
+.venv-cpu/open-clip .venv-gpu/open-clip: %/open-clip: %/installed
 	$(INSTALL) -c constraints.txt --no-deps open-clip-torch  # We only use its losses.
 	touch $@
 

@@ -108,5 +108,5 @@ ifneq ($(HOST_SUITE),)
 	OMP_NUM_THREADS=1 .venv-cuda/bin/python $(EMULATED) -m benchmarks host
 endif
 
-bench-gpu: .venv-gpu/installed ## Run the timed benchmarks on the visible GPUs and write gpu_report.md
+bench-gpu: .venv-gpu/open-clip ## Run the timed benchmarks on the visible GPUs and write gpu_report.md
 	.venv-gpu/bin/python -m benchmarks --gpu-report gpu_report.md $(ARGS)

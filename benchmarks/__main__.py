@@ -17,14 +17,16 @@ from pathlib import Path
 
 import torch
 
-from .harness import GPU_VARIABLE, RESULTS, TINY_VARIABLE, NotMeasuredError
+from .harness import GPU_VARIABLE, RESULTS, TINY_VARIABLE, NotMeasuredError, PartlyFailedError
 from .machine import describe_cpu_machine, describe_gpu_machine
 
 # "latency" measures an emulated network between emulated nodes, so there's no point in running it
 # on GPUs.
-GPU_SUITES = ["exchange", "halos", "losses", "context", "domain", "safeguards"]
+CPU_OR_GPU_SUITES = ["exchange", "halos", "losses", "context", "domain", "safeguards"]
+# The GPU-only suites are first, because they give complete results with a single GPU.
+GPU_SUITES = ["one_gpu", "gpu_calls", *CPU_OR_GPU_SUITES]
 # The first two suites fork this process, so they must run before it starts any threads.
-TIMED_SUITES = ["latency", "large_jobs", "step", "jitter", "functional", *GPU_SUITES]
+TIMED_SUITES = ["latency", "large_jobs", "step", "jitter", "functional", *CPU_OR_GPU_SUITES]
 TIMED_SUITES += ["open_clip", "gradient_cache", "samples", "sampler", "seeding", "wide"]
 # These results do not depend on the machine.
 COUNTED_SUITES = ["bytecodes", "scale", "host", "resuming"]
@@ -123,6 +125,10 @@ def write_gpu_report(suites: Sequence[str], file: Path) -> list[str]:
             text = run_suite(suite)
         except NotMeasuredError as error:
             text = f"Skipped because {error}."
+        except PartlyFailedError as error:
+            text = error.report
+            print(f"\n{text}\n", flush=True)
+            failed.append(suite)
         except Exception:  # noqa: BLE001 - An error is a result too, and other suites may still run.
             text = f"Failed.\n\n```text\n{traceback.format_exc()}```"
             print(text, file=sys.stderr)

@@ -7,14 +7,16 @@ import platform
 import shutil
 import subprocess
 from collections import Counter
-from importlib.metadata import version
+from importlib.metadata import PackageNotFoundError, version
 
 import torch
 from torch.cuda import nccl
 
+import collectives
+
 from .harness import format_table, is_tiny, run_ranks
 
-PACKAGES = ("torch", "torch-collectives", "lightning", "transformers")
+PACKAGES = ("torch", "lightning", "transformers")
 
 
 def describe_cpu_machine() -> str:
@@ -31,20 +33,29 @@ def describe_gpu_machine() -> str:
     (facts,) = run_ranks(1, _cuda_facts)
     facts["Host"] = f"{platform.system()} {platform.machine()}, {os.cpu_count()} CPU cores"
     facts["Python"] = platform.python_version()
+    facts["torch-collectives"] = collectives.__version__  # A checkout may not be installed.
     for package in PACKAGES:
-        facts[package] = version(package)
+        facts[package] = _installed_version(package)
 
     paragraphs = [format_table(["Component", "Version or model"], facts.items())]
     if topology := _topology():
         paragraphs.append(f"```text\n{topology}\n```")
     paragraphs.append(
-        "Each rank uses one GPU and communicates over NCCL. World sizes that need more GPUs than"
-        " this machine has are skipped. Ratios are relative to the baseline, so lower is better."
-        " See benchmarks/README.md for a description of the baselines."
+        "The `one_gpu` and `gpu_calls` suites only need one GPU. In the others, each rank has its"
+        " own GPU and communicates over NCCL, and world sizes that need more GPUs than this machine"
+        " has are skipped. Ratios are relative to the baseline, so lower is better. See"
+        " benchmarks/README.md for a description of the baselines."
     )
     if is_tiny():
         paragraphs.append("**This run used `--tiny`, so the numbers are not meaningful.**")
     return "\n\n".join(paragraphs)
+
+
+def _installed_version(package: str) -> str:
+    try:
+        return version(package)
+    except PackageNotFoundError:
+        return "not installed"
 
 
 def _cuda_facts() -> dict[str, str]:

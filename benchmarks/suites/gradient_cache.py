@@ -14,6 +14,7 @@ from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring
 from collectives.nn import gradient_cache
 
+from ..baselines.two_passes import Encoder, backward_in_two_passes, in_chunks
 from ..harness import Times, run_ranks
 from ..timing import race
 from .exchange import BASELINE, REPEAT, format_results
@@ -23,17 +24,10 @@ CHUNK_SIZE = 8
 WIDTH = 128
 TOKENS = (16, 64)
 
-Encoder = Callable[[Tensor], Tensor]
-
 
 def info_nce(queries: Tensor, documents: Tensor) -> Tensor:
     """Compute the loss, which is the same for every implementation."""
     return cross_entropy(10 * queries @ documents.T, torch.arange(PAIRS))
-
-
-def in_chunks(encoder: Encoder, batch: Tensor) -> Tensor:
-    """Encode one chunk at a time."""
-    return torch.cat([encoder(chunk) for chunk in batch.split(CHUNK_SIZE)])
 
 
 def measure_step(tokens: int) -> Times:
@@ -48,13 +42,7 @@ def measure_step(tokens: int) -> Times:
 
     def two_passes() -> None:
         model.zero_grad()
-        with torch.no_grad():
-            features = [in_chunks(embed, batch).requires_grad_() for batch in batches]
-        gradients = torch.autograd.grad(info_nce(*features), features)
-        for batch, gradient in zip(batches, gradients, strict=True):
-            chunk_grads = gradient.split(CHUNK_SIZE)
-            for chunk, chunk_grad in zip(batch.split(CHUNK_SIZE), chunk_grads, strict=True):
-                embed(chunk).backward(chunk_grad)
+        backward_in_two_passes(embed, batches, info_nce, CHUNK_SIZE)
 
     def step(encoder: Encoder) -> None:
         model.zero_grad()
@@ -62,11 +50,12 @@ def measure_step(tokens: int) -> Times:
         info_nce(*features).backward()
 
     checkpointed = partial(checkpoint, embed, use_reentrant=False)
+    checkpointed_chunks = partial(in_chunks, checkpointed, chunk_size=CHUNK_SIZE)
     calls: dict[str, Callable[[], None]] = {
         BASELINE: two_passes,
         REPEAT: two_passes,
         "ours": partial(step, partial(gradient_cache, embed, chunk_size=CHUNK_SIZE)),
-        "`checkpoint` for each chunk": partial(step, partial(in_chunks, checkpointed)),
+        "`checkpoint` for each chunk": partial(step, checkpointed_chunks),
     }
     step(embed)
     expected = [parameter.grad for parameter in model.parameters()]

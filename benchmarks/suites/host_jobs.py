@@ -331,7 +331,7 @@ def _resnet(exchange: Exchange) -> Steps:
     return Steps(ours, by_hand=_train(split_model, partial(split_model, local)))
 
 
-def _attend_by_hand(
+def attend_by_hand(
     _module: nn.Module, query: Tensor, key: Tensor, value: Tensor, *_: object, **__: object
 ) -> tuple[Tensor, None]:
     """Compute ring attention with the signature that transformers expects."""
@@ -360,7 +360,7 @@ def _make_llama(attention: str) -> nn.Module:
 def _llama(exchange: Exchange) -> Steps:
     from transformers import AttentionInterface
 
-    AttentionInterface.register("by_hand", _attend_by_hand)
+    AttentionInterface.register("by_hand", attend_by_hand)
     split_model = _make_llama("by_hand")
     model = _make_llama("sdpa")
     context_parallel(model, exchange, method="ring")

@@ -3,13 +3,24 @@
 from __future__ import annotations
 
 import json
+import os
 import shlex
+import sys
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
+from unittest.mock import patch
 
 import pytest
+import torch
+from torch.nn.attention import SDPBackend, sdpa_kernel
 
+import benchmarks.__main__ as command
+from benchmarks.harness import GPU_VARIABLE, TINY_VARIABLE
+from benchmarks.suites.one_gpu import attention, cases, measuring, runner, table
+from collectives.nn import _self_check
+from tests.support import accelerator
 from tests.support.docs import ROOT, run_command
 
 pytestmark = [pytest.mark.accelerator, pytest.mark.emulator]
@@ -103,6 +114,8 @@ def test_ring_attention_takes_at_most_three_times_the_python_calls_by_hand() -> 
 
 # A row that each suite writes only after its largest world size has run.
 LAST_ROWS = {
+    "one_gpu": "| `SigLipLoss`",
+    "gpu_calls": "| `ring_attention",
     "exchange": "| ring of",
     "halos": "| halo alone",
     "losses": "| `SigLipLoss`",
@@ -126,3 +139,63 @@ def test_gpu_report(suite: str, tmp_path: Path) -> None:
     assert "5 x Emulated GPU" in report
     assert LAST_ROWS[suite] in report
     assert page.read_text(encoding="utf-8") == page_before
+
+
+TINY_ON_GPUS = {GPU_VARIABLE: "1", TINY_VARIABLE: "1"}
+
+
+@patch.dict(os.environ, TINY_ON_GPUS)
+def find_attention_failures() -> list[str]:
+    """Measure one row of the one_gpu suite in this process, and return its failures."""
+    case = attention.part().cases[0]
+    return table.list_failures(case, runner.measure_case(case))
+
+
+@accelerator.ranks(1, group=False)
+def test_one_gpu_fails_if_attention_is_silently_unfused() -> None:
+    assert find_attention_failures() == []
+    with sdpa_kernel(SDPBackend.MATH):
+        (failure,) = find_attention_failures()
+    assert "(ours): FallbackError: no fused attention operator ran" in failure
+
+
+@pytest.mark.filterwarnings("ignore::collectives.errors.KernelWarning")
+@accelerator.ranks(1, group=False)
+def test_one_gpu_fails_if_a_kernel_fails_its_self_check() -> None:
+    with (
+        patch.dict(_self_check._cached_results, clear=True),
+        patch.object(_self_check, "_find_failure", return_value="it's wrong"),
+    ):
+        (failure,) = find_attention_failures()
+    assert "(ours): KernelWarning" in failure
+
+
+@accelerator.ranks(1, group=False)
+def test_one_gpu_only_fails_if_our_own_step_runs_out_of_memory() -> None:
+    def allocate() -> None:
+        raise torch.OutOfMemoryError("CUDA out of memory.\nHere is some advice.")
+
+    assert measuring.attempt(allocate) == cases.Problem("out of memory", is_failure=False)
+    failure = cases.Problem("OutOfMemoryError: CUDA out of memory.", is_failure=True)
+    assert measuring.attempt(allocate, must_fit=True) == failure
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("job_directory")
+def test_one_gpu_keeps_its_table_after_a_crash(tmp_path: Path) -> None:
+    file = tmp_path / "report.md"
+    crash = cases.Case("crash", ranks=1, measure=partial(os._exit, 1))
+    parts = {"crash": lambda: cases.Part("", [crash]), "attention": attention.part}
+    with (
+        patch.dict(os.environ),
+        patch.dict(runner.PARTS, parts, clear=True),
+        patch.object(command, "describe_gpu_machine", return_value=""),
+        patch.object(sys, "argv", ["benchmarks", "--tiny", "--gpu-report", str(file), "one_gpu"]),
+        pytest.raises(SystemExit, match=r"These suites failed .*: one_gpu"),
+    ):
+        command.main()
+
+    report = file.read_text(encoding="utf-8")
+    (failure,) = [line for line in report.splitlines() if line.startswith("- ")]
+    assert failure.startswith("- crash (ours): BrokenProcessPool")
+    assert "| not causal" in report
