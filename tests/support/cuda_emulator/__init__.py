@@ -30,9 +30,10 @@ from typing import NamedTuple
 BUILD_VARIABLE = "EMULATOR_BUILD"  # The directory containing the compiled libraries.
 DIRECTORY_VARIABLE = "EMULATOR_DIR"  # Where a job's processes share messages and reports.
 SERIAL_VARIABLE = "EMULATOR_SERIAL"  # If "1", each device runs only one NCCL kernel at a time.
-# Processes with different values of this variable get separate GPUs, so a job can have any number
-# of ranks.
-MACHINE_VARIABLE = "EMULATOR_MACHINE"
+# NCCL treats processes with different values of this variable as separate machines, so they can use
+# the same device, and a job can have any number of ranks.
+MACHINE_VARIABLE = "NCCL_HOSTID"
+CAPABILITY_VARIABLE = "EMULATOR_CAPABILITY"  # Set it to "90" for H100s, before CUDA is initialized.
 
 IS_ACTIVE = BUILD_VARIABLE in os.environ
 

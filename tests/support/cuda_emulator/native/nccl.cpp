@@ -163,10 +163,12 @@ ncclResult_t enqueue_reduction(ncclComm_t comm, cudaStream_t stream, Call call, 
 
 constexpr int kMaxDevices = 16;  // Per machine.
 
-// Returns an ID that's unique to this device across all emulated machines.
+// Returns an ID that's unique to this device across all machines. Like the real NCCL, we treat
+// processes with different values of NCCL_HOSTID as being on different machines.
 int identify(int device) {
-  const char* machine = std::getenv("EMULATOR_MACHINE");
-  return machine ? std::atoi(machine) * kMaxDevices + device : device;
+  const char* host = std::getenv("NCCL_HOSTID");
+  int machine = host ? std::hash<std::string>{}(host) % (INT32_MAX / kMaxDevices) : 0;
+  return machine * kMaxDevices + device;
 }
 
 ncclResult_t create(ncclComm_t* comm, const std::string& name, int rank, int size, int device) {

@@ -7,11 +7,13 @@
 #include <sys/mman.h>
 #include <unistd.h>
 
+#include <algorithm>
 #include <atomic>
 #include <cstdlib>
 #include <cstring>
 #include <mutex>
 #include <optional>
+#include <string_view>
 #include <utility>
 
 #include "counters.h"
@@ -47,7 +49,6 @@ namespace {
 
 // The emulated machine has five A100s, which is enough for the world sizes that most tests use.
 constexpr int kDeviceCount = 5;
-constexpr int kMajor = 8, kMinor = 0;
 constexpr size_t kMemoryBytes = size_t(40) << 30;
 constexpr int kMultiprocessors = 108;
 constexpr int kWarpSize = 32;
@@ -77,16 +78,29 @@ cudaError_t give(T* result, Value value) {
   return cudaSuccess;
 }
 
-// We only emulate CUDA_VISIBLE_DEVICES values that hide all devices.
-bool are_devices_hidden() {
-  const char* visible = std::getenv("CUDA_VISIBLE_DEVICES");
-  return visible && (visible[0] == '\0' || visible[0] == '-');
+// We only emulate how many devices CUDA_VISIBLE_DEVICES lists, and not which ones.
+int count_listed_devices() {
+  const char* value = std::getenv("CUDA_VISIBLE_DEVICES");
+  if (!value) return kDeviceCount;
+  std::string_view list(value);
+  if (list.empty() || list.starts_with('-')) return 0;
+  return std::min<int>(std::ranges::count(list, ',') + 1, kDeviceCount);
+}
+
+int visible_devices() {
+  static const int count = count_listed_devices();  // The real driver also only checks once.
+  return count;
+}
+
+// Returns e.g. 80 for an A100 and 90 for an H100. PyTorch chooses its attention kernels by this.
+int compute_capability() {
+  const char* value = std::getenv("EMULATOR_CAPABILITY");
+  return value ? std::atoi(value) : 80;
 }
 
 // CUDA can't be used in a forked child if the parent already initialized the driver.
 cudaError_t initialize() {
-  static const bool has_no_device = are_devices_hidden();  // The real driver also only checks once.
-  if (has_no_device) return fail(cudaErrorNoDevice);
+  if (!visible_devices()) return fail(cudaErrorNoDevice);
   if (!initializing_process) initializing_process = getpid();
   return initializing_process == getpid() ? cudaSuccess : fail(cudaErrorInitializationError);
 }
@@ -160,9 +174,8 @@ extern "C" {
 // ---- Devices ------------------------------------------------------------------------------------
 
 cudaError_t cudaGetDeviceCount(int* count) {
-  cudaError_t error = initialize();
-  *count = error == cudaErrorNoDevice ? 0 : kDeviceCount;
-  return error;
+  *count = visible_devices();
+  return initialize();
 }
 
 cudaError_t cudaGetDevice(int* device) {
@@ -171,7 +184,8 @@ cudaError_t cudaGetDevice(int* device) {
 }
 
 cudaError_t cudaSetDevice(int device) {
-  if (device < 0 || device >= kDeviceCount) return fail(cudaErrorInvalidDevice);
+  if (!visible_devices()) return fail(cudaErrorNoDevice);
+  if (device < 0 || device >= visible_devices()) return fail(cudaErrorInvalidDevice);
   current_device = device;
   return create_context();
 }
@@ -180,8 +194,8 @@ cudaError_t cudaGetDeviceProperties(cudaDeviceProp* properties, int device) {
   *properties = {};
   std::strcpy(properties->name, "Emulated GPU");
   properties->uuid.bytes[0] = properties->pciBusID = device;
-  properties->major = kMajor;
-  properties->minor = kMinor;
+  properties->major = compute_capability() / 10;
+  properties->minor = compute_capability() % 10;
   properties->totalGlobalMem = kMemoryBytes;
   properties->l2CacheSize = 40 << 20;
   properties->multiProcessorCount = kMultiprocessors;
@@ -201,8 +215,8 @@ cudaError_t cudaGetDeviceProperties(cudaDeviceProp* properties, int device) {
 
 cudaError_t cudaDeviceGetAttribute(int* value, cudaDeviceAttr attribute, int) {
   static const std::map<cudaDeviceAttr, int> attributes{
-      {cudaDevAttrComputeCapabilityMajor, kMajor},
-      {cudaDevAttrComputeCapabilityMinor, kMinor},
+      {cudaDevAttrComputeCapabilityMajor, compute_capability() / 10},
+      {cudaDevAttrComputeCapabilityMinor, compute_capability() % 10},
       {cudaDevAttrMultiProcessorCount, kMultiprocessors},
       {cudaDevAttrMaxGridDimX, INT32_MAX},
       {cudaDevAttrWarpSize, kWarpSize},
@@ -420,7 +434,7 @@ cudaError_t cudaFuncGetAttributes(cudaFuncAttributes* attributes, const void*) {
   attributes->sharedSizeBytes = 0;
   attributes->numRegs = 32;
   attributes->maxThreadsPerBlock = kThreadsPerBlock;
-  attributes->ptxVersion = attributes->binaryVersion = 10 * kMajor + kMinor;
+  attributes->ptxVersion = attributes->binaryVersion = compute_capability();
   return cudaSuccess;
 }
 

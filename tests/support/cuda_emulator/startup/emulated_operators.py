@@ -241,6 +241,8 @@ def _packed_backward(*arguments: Any, **options: Any) -> tuple[Tensor, ...]:
 # only works for those strides, but PyTorch leaves them out of the key (see
 # aten/src/ATen/native/cudnn/MHA.cpp).
 _cudnn_plans: dict[object, object] = {}
+# The head sizes above 128 for which cuDNN has a backward pass on Hopper. Its forward pass has more.
+_WIDE_CUDNN_HEADS = [(192, 128), (256, 256)]
 
 
 def _cudnn_attention(
@@ -279,6 +281,11 @@ def _cudnn_backward(*arguments: Any, scale: float | None = None) -> tuple[Tensor
     grad, query, key, value, output, lse, *_, dropout_p, is_causal = arguments
     if not lse.is_contiguous() or lse.shape != (*query.shape[:3], 1):
         raise RuntimeError("emulator: cuDNN reads logsumexp as (batch, heads, seq_len, 1)")
+    if lse.data_ptr() % 16:
+        raise RuntimeError(f"emulator: misaligned address, {lse.storage_offset()=}")
+    head_dims = (query.size(3), value.size(3))
+    if max(head_dims) > 128 and head_dims not in _WIDE_CUDNN_HEADS:
+        raise RuntimeError(f"emulator: cuDNN has no backward pass for heads of size {head_dims}")
     qkv = (query, key, value)
     plan = (query.dtype, is_causal, *[(x.shape, x.stride()) for x in qkv])
     strides = [x.stride(dim) for x in (grad, output) for dim in range(4) if x.size(dim) > 1]
@@ -286,6 +293,10 @@ def _cudnn_backward(*arguments: Any, scale: float | None = None) -> tuple[Tensor
         raise RuntimeError("emulator: cuDNN would reuse a plan built for different strides")
     _check_aligned(grad)
     grads = _cudnn_attention(qkv, dropout_p, is_causal, scale).backward(grad, output, lse[..., 0])
+    if torch.backends.cudnn.version() < 92600 and not is_causal and key.size(2) % 128 == 64:
+        # The last 64 keys are padded to 128 with scores of 0, and exp(0 - lse) can overflow. See
+        # https://github.com/pytorch/pytorch/issues/196678.
+        grads[0].add_(0 * (-lse).exp())
     return tuple(torch.empty_like(x).copy_(part) for x, part in zip(qkv, grads, strict=False))
 
 
