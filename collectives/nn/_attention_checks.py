@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 import torch
 from torch import Tensor
+from torch.nn.attention import current_flash_attention_impl
 from torch.nn.functional import pad
 
 from ._attention_kernels import UNFUSED, Kernel, PackedLengths, Tensors, packed_kernel
@@ -35,6 +36,7 @@ class _CheckConfig(NamedTuple):
     head_dim: int
     value_dim: int
     is_grouped: bool
+    has_backward: bool
 
 
 def passes_check(
@@ -46,7 +48,8 @@ def passes_check(
 ) -> bool:
     """Return whether a kernel passes its self-check for inputs like these.
 
-    ``compare`` is called twice, with and without a causal mask.
+    ``compare`` is called twice, with and without a causal mask. The backward pass is only checked
+    in grad mode, because kernels support more head sizes for inference than for training.
     """
     is_grouped = key.size(1) != query.size(1)
     config = _CheckConfig(
@@ -55,6 +58,7 @@ def passes_check(
         head_dim=query.size(3),
         value_dim=value.size(3),
         is_grouped=is_grouped,
+        has_backward=torch.is_grad_enabled(),
     )
 
     def compare_all() -> Results:
@@ -62,6 +66,11 @@ def passes_check(
 
     heads = "grouped heads" if is_grouped else "heads"
     description = f"{name} for {heads} of size {config.head_dim} and {config.value_dim}"
+    if not config.has_backward:
+        description += " without gradients"
+    # activate_flash_attention_impl() puts different kernels behind the same operators.
+    if implementation := current_flash_attention_impl():
+        description += f", with {implementation} activated,"
     return passes_self_check(description, query.device, query.dtype, compare_all)
 
 
@@ -90,9 +99,10 @@ def _compare(
     """Run ``kernel`` on the concatenated sequences, and the reference on each one."""
     sequences = [_test_inputs(config, batch_size, queries, keys) for queries, keys in lengths]
     tiles = [_as_tile(x, config) for x in _concatenate(sequences)]
-    actual = _run_test(kernel, tiles, is_causal=is_causal)
-    expected = [_run_test(UNFUSED, inputs, is_causal=is_causal) for inputs in sequences]
-    results = zip(_RESULT_NAMES, actual, _concatenate(expected), strict=True)
+    actual = _run_test(kernel, tiles, config, is_causal=is_causal)
+    expected = [_run_test(UNFUSED, inputs, config, is_causal=is_causal) for inputs in sequences]
+    names = _RESULT_NAMES[: len(actual)]
+    results = zip(names, actual, _concatenate(expected), strict=True)
     return {f"{name} with is_causal={is_causal}": (x, y) for name, x, y in results}
 
 
@@ -128,10 +138,14 @@ def _as_tile(x: Tensor, config: _CheckConfig) -> Tensor:
     return larger[:, :, 1:-1, head_dim:]
 
 
-def _run_test(kernel: Kernel, inputs: Tensors, *, is_causal: bool) -> list[Tensor]:
+def _run_test(
+    kernel: Kernel, inputs: Tensors, config: _CheckConfig, *, is_causal: bool
+) -> list[Tensor]:
     grad, query, key, value = inputs
     scale = 1.5 / query.size(3) ** 0.5  # Deliberately different from the default scale.
     output, lse = kernel.forward(query, key, value, is_causal=is_causal, scale=scale)
+    if not config.has_backward:
+        return [output, lse]
     # Change the output and lse, as merging with other tiles would. This checks that the backward
     # kernel uses the values we pass in.
     merged_output = output / 2

@@ -29,6 +29,7 @@ type Tensors = Sequence[Tensor]
 type KernelFunction = Callable[..., Tensors]
 
 
+ALIGNMENT = 16  # In bytes. CUDA's fused kernels load this much at a time.
 _QUERY_CHUNK = 128  # The unfused kernel materializes the scores of this many queries at a time.
 _LSE_ALIGNMENT = 32  # CUDA's memory-efficient kernel pads lse to a multiple of this length.
 
@@ -205,6 +206,8 @@ def _cudnn_backward(
 ) -> Tensors:
     _, backward = sdpa_operators("cudnn")
     seed = query.new_empty((), dtype=torch.int64)  # Only used for dropout.
+    if lse.storage_offset() * lse.itemsize % ALIGNMENT:  # With one head, a tile's lse is a view.
+        lse = lse.clone()
     # PyTorch caches cuDNN plans by the query, key and value strides, but a plan also hard-codes the
     # strides of the output and its gradient. To match the cached plan, we derive their layout from
     # the query's.

@@ -4,17 +4,23 @@ from __future__ import annotations
 
 from functools import partial
 
+import torch
 from torch import Tensor
-from torch.backends import cuda
+from torch.backends import cuda, cudnn
 from torch.nn.attention import SDPBackend
 
 from .._utils.capture import is_capturing
 from .._utils.torch_internals import sdpa_backend
 from ._attention_checks import compare_dense, compare_packed, passes_check
 from ._attention_kernels import CPU_FLASH, CUDNN, EFFICIENT, FLASH, UNFUSED, Kernel
+from ._attention_tiles import MaskPattern
 
-# The flash operator requires head_dim to be a multiple of this. Unlike SDPA, it doesn't pad.
-_FLASH_ALIGNMENT = 8
+# In zigzag order, a tile can be half a shard. cuDNN rejects tiles with only one key, and can return
+# NaN for tiles with only one query (https://github.com/NVIDIA/cudnn-frontend/issues/1072).
+_MIN_CUDNN_LENGTH = 4
+# On Hopper, earlier versions of cuDNN can return a NaN query gradient for an unmasked tile with 64
+# modulo 128 keys (https://github.com/pytorch/pytorch/issues/196678).
+_CUDNN_WITHOUT_NAN = 92600
 
 
 def select_kernel(query: Tensor, key: Tensor, value: Tensor, *, allows_cudnn: bool) -> Kernel:
@@ -25,11 +31,26 @@ def select_kernel(query: Tensor, key: Tensor, value: Tensor, *, allows_cudnn: bo
     is_empty = not query.numel() or not key.numel()
     if not query.is_cuda or is_empty:
         return UNFUSED
+    if torch.is_grad_enabled() and not query.requires_grad:
+        # PyTorch only checks that a kernel has a backward pass if an input requires grad. Even if
+        # none of ours does, we may have to compute the gradients of other ranks' keys and values.
+        query = query.detach().requires_grad_()
     for kernel in _cuda_candidates(query, key, value, allows_cudnn=allows_cudnn):
         compare = partial(compare_dense, kernel)
         if passes_check(kernel.name, compare, query, key, value):
             return kernel
     return UNFUSED
+
+
+def suits_cudnn(pattern: MaskPattern, query: Tensor) -> bool:
+    """Return whether cuDNN can compute all the tiles for a mask without documents or a window."""
+    if not query.is_cuda or min(query.size(2), *pattern.lengths) < _MIN_CUDNN_LENGTH:
+        return False
+    key_counts = list(pattern.lengths)
+    if pattern.zigzag:  # A tile may only have the keys in the first half of a shard.
+        key_counts += [(length + 1) // 2 for length in pattern.lengths]
+    risks_nan = any(count % 128 == 64 for count in key_counts)
+    return not risks_nan or (cudnn.version() or 0) >= _CUDNN_WITHOUT_NAN
 
 
 def can_pack(kernel: Kernel, query: Tensor, key: Tensor, value: Tensor) -> bool:
@@ -51,8 +72,7 @@ def _cuda_candidates(
     one_query_per_key = query.narrow(dim=1, start=0, length=key.size(1))
     repeated = _sdpa_params(one_query_per_key, key, value, enable_gqa=False)
     candidates = {}
-    is_aligned = query.size(3) % _FLASH_ALIGNMENT == 0
-    if is_aligned and cuda.can_use_flash_attention(grouped):
+    if cuda.can_use_flash_attention(grouped):
         candidates[SDPBackend.FLASH_ATTENTION] = FLASH
     if cuda.can_use_efficient_attention(repeated):
         candidates[SDPBackend.EFFICIENT_ATTENTION] = EFFICIENT
