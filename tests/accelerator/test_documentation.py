@@ -35,6 +35,8 @@ def python_blocks(page: str, *, scripts: bool) -> list[str]:
 
 
 def without_cpu_argument(code: str) -> str:
+    if accelerator.shares_gpu(2):
+        code = code.replace("devices=2", "devices=1, num_nodes=2")
     return code.replace('device="cpu"', "").replace('accelerator="cpu", ', "")
 
 
@@ -120,13 +122,14 @@ README_SCRIPTS = {code.split()[1]: code for code in python_blocks("README.md", s
 PROLOGUE = """
 import json, os, torch
 from pathlib import Path
-torch.manual_seed(int(os.environ.get("LOCAL_RANK", 0)))
+own_rank = os.environ.get("RANK", os.environ.get("LOCAL_RANK", "0"))
+torch.manual_seed(int(own_rank))
 torch.randn = lambda *size, device=None, randn=torch.randn: randn(*size).to(device)
 """
 # The result is saved as JSON, because loading a CUDA tensor would initialize CUDA in pytest.
 EPILOGUE = """
 result = [(x.device.type, x.tolist()) for x in {tensors}]
-Path(os.environ.get("LOCAL_RANK", "0")).write_text(json.dumps(result))
+Path(own_rank).write_text(json.dumps(result))
 """
 RESULTS = {
     "train_lightning.py": "torch.load(*Path().glob('*/*/*/*.ckpt'))['state_dict'].values()",
@@ -150,6 +153,9 @@ def cuda_run(name: str, request: pytest.FixtureRequest, tmp_path: Path) -> Path:
     """Run a script on GPUs with the README's command, and return the directory of its results."""
     request.getfixturevalue("accelerator_job")
     (command,) = re.findall(rf"^\w.* {name}$", (ROOT / "README.md").read_text(), re.MULTILINE)
+    if accelerator.shares_gpu(2):
+        launcher = "torchrun --standalone --local-addr 127.0.0.1 --nproc-per-node 2"
+        command = f"{launcher} {shlex.join(accelerator.on_own_node(name))}"
     (tmp_path / name).write_text(without_cpu_argument(instrumented(name)))
     run_command(f"cd {shlex.quote(str(tmp_path))} && {command}")
     return tmp_path
@@ -162,6 +168,7 @@ def cuda_run(name: str, request: pytest.FixtureRequest, tmp_path: Path) -> Path:
 def test_readme_script_matches_its_cpu_run(rank: int, name: str, cuda_run: Path) -> None:
     (cuda_run / "cpu").mkdir(exist_ok=True)
     os.chdir(cuda_run / "cpu")
+    os.environ.update(NODE_RANK="0", LOCAL_RANK=str(rank), LOCAL_WORLD_SIZE="2")
     exec(instrumented(name), {"__name__": "__main__"})
     expected = read_result(Path(str(rank)), "cpu")
     torch.testing.assert_close(read_result(cuda_run / str(rank), "cuda"), expected)

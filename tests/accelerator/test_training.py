@@ -31,7 +31,7 @@ def shorten_demo(monkeypatch: pytest.MonkeyPatch) -> None:
 def fit(module: demo.Module, world_size: int) -> demo.TwoTowers:
     lightning.Trainer(
         accelerator="gpu",
-        devices=world_size,
+        **accelerator.placement(world_size),
         strategy="ddp",
         max_epochs=1,
         use_distributed_sampler=False,
@@ -45,7 +45,8 @@ def train_lightning(world_size: int) -> demo.TwoTowers:
 
 
 def train_fabric(world_size: int) -> demo.TwoTowers:
-    fabric = lightning.Fabric(accelerator="gpu", devices=world_size, strategy="ddp")
+    placement = accelerator.placement(world_size)
+    fabric = lightning.Fabric(accelerator="gpu", strategy="ddp", **placement)
     return demo.train_fabric(fabric)
 
 
@@ -107,7 +108,8 @@ def test_module_reads_the_size_before_fabric_moves_it(
     rank: int, world_size: int, backend: str
 ) -> None:
     strategy = DDPStrategy(process_group_backend=backend)
-    fabric = lightning.Fabric(accelerator="gpu", devices=world_size, strategy=strategy)
+    placement = accelerator.placement(world_size)
+    fabric = lightning.Fabric(accelerator="gpu", strategy=strategy, **placement)
     fabric.launch()
     model = fabric.setup(SizedByTheRanks())
     assert model(rank).tolist() == [(rank - 1) % world_size] * world_size

@@ -51,9 +51,9 @@ def test_dropout_and_collate_fn_with_workers(runtime, tmp_path):
 def check_same_ranks(runtime, folder, job, **options):
     def train(job, name):
         plugins = [GroupEnvironment()]
-        size = dist.get_world_size()
+        placement = accelerator.placement(dist.get_world_size())
         return RUNTIMES[runtime](
-            job, folder / name, devices=size, strategy="ddp", plugins=plugins, **options
+            job, folder / name, strategy="ddp", plugins=plugins, **placement, **options
         )
 
     expected = train(job._replace(stop=NEVER), "uninterrupted.ckpt")

@@ -172,7 +172,7 @@ def test_original_question(rank: int, exchange_function: ExchangeFunction) -> No
 
     module = Question(exchange_function)
     options: dict[str, Any] = {"max_epochs": 1, "use_distributed_sampler": False, "barebones": True}
-    trainer = pl.Trainer(accelerator="gpu", devices=4, strategy="ddp", **options)
+    trainer = pl.Trainer(accelerator="gpu", strategy="ddp", **accelerator.placement(4), **options)
     trainer.fit(module, DataLoader(batches[:, rank], batch_size=None))
     assert trainer.strategy.root_device == accelerator.device()
     torch.testing.assert_close(module.state_dict(), expected.state_dict())

@@ -7,8 +7,9 @@
         assert ring.shift(x).tolist() == [(rank - 1) % world_size] * 2
 
 ``make test-cuda`` runs these tests under the emulator, and ``make test-gpu`` runs them on real
-GPUs. Under the emulator, a test also fails if it's skipped or if the emulator reports a problem
-while it runs.
+GPUs, where one is enough for most tests. Under the emulator, a test also fails if the emulator
+reports a problem while it runs, or if it's skipped, unless ``CUDA_VISIBLE_DEVICES`` hides the GPUs
+that it needs.
 
 With ``-m "not accelerator"``, which is the default, any GPUs on the machine are hidden from the
 tests.
@@ -22,7 +23,9 @@ import inspect
 import os
 import platform
 import re
+import shlex
 import socket
+import sys
 import warnings
 from collections import Counter
 from collections.abc import Callable, Generator, Iterator
@@ -37,11 +40,15 @@ import torch
 import torch.distributed as dist
 from torch.cuda import nccl
 
+import collectives
+
 from . import cuda_emulator
 
 IS_EMULATED = cuda_emulator.IS_ACTIVE
 
 _STORE_VARIABLE = "TEST_STORE_URL"
+_SHARES_GPU = "shares_gpu"
+_TOO_FEW_GPUS = "this test's ranks can't share a GPU"
 _JOB_DIRECTORY = pytest.StashKey[Path]()
 
 # Lightning constructs DDP on a side stream, so PyTorch emits this warning in the first backward
@@ -52,14 +59,13 @@ Test = Callable[..., None]
 
 
 def ranks(*sizes: int, timeout: float = 120, group: bool = True) -> Callable[[Test], Test]:
-    """Like ``pytest.mark.ranks``, but with one CUDA device per rank.
+    """Like ``pytest.mark.ranks``, but each rank has a CUDA device.
 
     Each rank also gets the environment variables that torchrun would set.
 
     Args:
-        sizes: The world sizes to test. On real GPUs, sizes larger than the GPU count are skipped.
-            Under the emulator, if a size doesn't fit on one emulated machine, each rank gets its
-            own machine.
+        sizes: The world sizes to test. If there are fewer GPUs than ranks, all ranks share the
+            first GPU, and each rank is its own node.
         timeout: The test's time limit, in seconds.
         group: Whether to call ``init_process_group`` before the test. If False, the test has to
             select its device and create the group itself, e.g. through a Trainer.
@@ -72,9 +78,8 @@ def ranks(*sizes: int, timeout: float = 120, group: bool = True) -> Callable[[Te
         def run_rank(**arguments: Any) -> None:
             rank, size = str(arguments["rank"]), str(arguments["world_size"])
             os.environ.update(RANK=rank, LOCAL_RANK=rank, WORLD_SIZE=size, LOCAL_WORLD_SIZE=size)
-            if int(size) > torch.cuda.device_count():
-                os.environ[cuda_emulator.MACHINE_VARIABLE] = rank
-                os.environ.update(NODE_RANK=rank, LOCAL_RANK="0", LOCAL_WORLD_SIZE="1")
+            if shares_gpu(int(size)):
+                os.environ.update(own_node(rank))
             if group:
                 init_process_group(timeout=timeout / 2)
             test(**{name: arguments[name] for name in names})
@@ -103,13 +108,50 @@ def count_gpus() -> int:
     return torch.cuda.device_count()
 
 
+def shares_gpu(world_size: int) -> bool:
+    """Return whether a job of this size has more ranks than there are GPUs."""
+    return world_size > torch.cuda.device_count()
+
+
+def own_node(rank: int | str) -> dict[str, str]:
+    """Return the environment variables that make a rank the only one on its node.
+
+    NCCL only rejects two ranks on one GPU if they also have the same host. With these variables,
+    the ranks take turns on the GPU, and NCCL connects them with sockets on the loopback interface.
+    """
+    nccl = {"NCCL_HOSTID": str(rank), "NCCL_SOCKET_IFNAME": "lo", "NCCL_IB_DISABLE": "1"}
+    return {"NODE_RANK": str(rank), "LOCAL_RANK": "0", "LOCAL_WORLD_SIZE": "1", **nccl}
+
+
+def on_own_node(script: str) -> list[str]:
+    """Return torchrun's last arguments for running a script with each rank as its own node."""
+    variables = own_node("$RANK") | {"GROUP_RANK": "$RANK"}
+    settings = " ".join(f"{name}={value}" for name, value in variables.items())
+    return ["--no-python", "sh", "-c", f"{settings} exec {shlex.join([sys.executable, script])}"]
+
+
+def ranks_per_node(world_size: int) -> int:
+    """Return how many of the current test's ranks are on each node."""
+    has_own_node = "NCCL_HOSTID" in os.environ and os.environ.get("LOCAL_WORLD_SIZE") == "1"
+    return 1 if has_own_node else world_size
+
+
+def placement(world_size: int) -> dict[str, Any]:
+    """Return the ``devices`` and ``num_nodes`` for a Trainer or Fabric on the test's ranks."""
+    devices = ranks_per_node(world_size)
+    return {"devices": devices, "num_nodes": world_size // devices}
+
+
 def require(world_size: int) -> None:
-    """Skip the test if there aren't enough GPUs, or fail it if there are none at all."""
+    """Skip a test whose ranks can't share a GPU if there are too few, or fail it if there's none.
+
+    For example, a launcher that's given ``devices=2`` needs two GPUs.
+    """
     count = torch.cuda.device_count()
     if count == 0:
         pytest.fail("no GPU is visible. Use `make test-cuda` to emulate GPUs.", pytrace=False)
     if count < world_size:
-        pytest.skip(f"requires {world_size} GPUs, found {count}")
+        pytest.skip(f"{_TOO_FEW_GPUS}: it needs {world_size}, found {count}")
 
 
 def device() -> torch.device:
@@ -182,10 +224,14 @@ def job_directory(
 
 @pytest.fixture
 def accelerator_job(
-    world_size: int, job_directory: Path, monkeypatch: pytest.MonkeyPatch
+    world_size: int,
+    job_directory: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    record_property: Callable[[str, object], None],
 ) -> Iterator[None]:
     """Set the environment variables shared by all the processes in an accelerator test."""
-    require(1 if IS_EMULATED else world_size)
+    require(1)
+    record_property(_SHARES_GPU, shares_gpu(world_size))
     monkeypatch.setenv(_STORE_VARIABLE, (job_directory / "store").as_uri())
     # Keep this socket bound so that the kernel doesn't give the port to another test. The store can
     # still listen on it, because both sockets set SO_REUSEADDR.
@@ -206,7 +252,9 @@ def pytest_runtest_makereport(
     problems = []
     must_run = IS_EMULATED and item.get_closest_marker("accelerator") is not None
     may_need_root = item.get_closest_marker("scale") is not None
-    if must_run and not may_need_root and report.skipped and not hasattr(report, "wasxfail"):
+    lacks_gpus = "CUDA_VISIBLE_DEVICES" in os.environ and _TOO_FEW_GPUS in report.longreprtext
+    may_skip = may_need_root or lacks_gpus
+    if must_run and not may_skip and report.skipped and not hasattr(report, "wasxfail"):
         problems.append("every accelerator test must run under the emulator")
     if IS_EMULATED and call.when == "call" and _JOB_DIRECTORY in item.stash:
         problems += _check_reports(item)
@@ -234,12 +282,16 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     if not torch.cuda.device_count():
         return
     gpus = [torch.cuda.get_device_name(index) for index in range(torch.cuda.device_count())]
+    passed = terminalreporter.stats.get("passed", [])
+    shared = sum((_SHARES_GPU, True) in result.user_properties for result in passed)
     report = {
         "GPUs": ", ".join(f"{count} x {name}" for name, count in Counter(gpus).items()),
+        "Shared GPU": f"the ranks shared one GPU in {shared} of the {len(passed)} passing tests",
         "CUDA": torch.version.cuda,
         "NCCL": "emulated" if IS_EMULATED else ".".join(map(str, nccl.version())),
         "Python": platform.python_version(),
-        **{name: version(name) for name in ("torch", "lightning", "torch-collectives")},
+        **{name: version(name) for name in ("torch", "lightning")},
+        "torch-collectives": collectives.__version__,
     }
     terminalreporter.section("GPU report")
     for name, value in report.items():

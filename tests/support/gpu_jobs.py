@@ -20,17 +20,24 @@ def run_job(
 ) -> str:
     """Run a script, check its status and that all its ranks exit, and return its output.
 
-    To start it with torchrun, pass that launcher's extra options.
+    To start it with torchrun, pass that launcher's extra options. Only then can the ranks share a
+    GPU, because Lightning's own launchers need one for each rank.
     """
     launcher = []
+    script = ["train.py"]
     if torchrun is not None:
         launcher = ["-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
         launcher += [f"--nproc-per-node={num_gpus}", *torchrun]
-    accelerator.require(num_gpus)
+    if torchrun is not None and accelerator.shares_gpu(num_gpus):
+        accelerator.require(1)
+        code = code.replace(f"devices={num_gpus}", f"devices=1, num_nodes={num_gpus}")
+        script = accelerator.on_own_node("train.py")
+    else:
+        accelerator.require(num_gpus)
     (folder / "train.py").write_text(code)
     environment = {**os.environ, cuda_emulator.DIRECTORY_VARIABLE: str(folder)}
     with subprocess.Popen(
-        [sys.executable, *launcher, "train.py"],
+        [sys.executable, *launcher, *script],
         cwd=folder,
         env=environment,
         stdout=subprocess.PIPE,

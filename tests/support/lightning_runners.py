@@ -22,6 +22,7 @@ from adapters.fabric import RankLocalStrategy as FabricRankLocal
 from adapters.lightning import LightningAdapter, RankLocalStrategy
 from collectives import Exchange, Ring, independent_replicas
 
+from .accelerator import placement, ranks_per_node
 from .recipe import (
     TIMEOUT,
     AnyExchange,
@@ -43,8 +44,9 @@ class GroupRanks:
     main_address, main_port = "127.0.0.1", 0  # Unused, since the group already exists.
     detect = staticmethod(lambda: True)
     world_size = staticmethod(dist.get_world_size)
-    global_rank = local_rank = staticmethod(dist.get_rank)
-    node_rank = staticmethod(lambda: 0)
+    global_rank = staticmethod(dist.get_rank)
+    local_rank = staticmethod(lambda: dist.get_rank() % ranks_per_node(dist.get_world_size()))
+    node_rank = staticmethod(lambda: dist.get_rank() // ranks_per_node(dist.get_world_size()))
     set_world_size = set_global_rank = staticmethod(lambda _: None)
 
 
@@ -61,7 +63,7 @@ def make_runtime(kind: str, namespace: str = "lightning.pytorch", **options: Any
     base: Any = importlib.import_module(path).ClusterEnvironment
     size = dist.get_world_size()
     plugin = type("GroupEnvironment", (GroupRanks, base), {})()
-    options = {"devices": size, "strategy": "ddp", "plugins": [plugin], **options}
+    options = {**placement(size), "strategy": "ddp", "plugins": [plugin], **options}
     if "precision_plugin" in options:
         options["plugins"].append(options.pop("precision_plugin"))
     options.setdefault("accelerator", "cpu")
@@ -79,7 +81,7 @@ def device_options(
     """Return Trainer or Fabric options that use all of the test's ranks, unless overridden."""
     options: dict[str, Any] = {"accelerator": recipe.device, "devices": 1, "strategy": "auto"}
     if dist.is_initialized():
-        options |= {"devices": dist.get_world_size(), "plugins": [GroupEnvironment()]}
+        options |= {**placement(dist.get_world_size()), "plugins": [GroupEnvironment()]}
         options["strategy"] = ddp(**recipe.ddp)
     return {**options, **overrides}
 

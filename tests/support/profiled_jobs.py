@@ -12,6 +12,7 @@ from torch.profiler import ProfilerActivity, profile, schedule
 
 from adapters.lightning import LightningAdapter
 from collectives import Exchange, Ring, functional
+from tests.support.accelerator import placement
 from tests.support.lightning_runners import GroupEnvironment
 
 STEPS = 24
@@ -72,7 +73,7 @@ def with_lightning_profiler(adapter):
         profiler = PyTorchProfiler(folder, "report", on_trace_ready=record, **OPTIONS)
         trainer = pl.Trainer(
             accelerator=adapter.context().device.type,
-            devices=adapter.size,
+            **placement(adapter.size),
             plugins=[GroupEnvironment()],
             max_epochs=1,
             profiler=profiler,

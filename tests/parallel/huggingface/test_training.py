@@ -114,7 +114,7 @@ def make_trainer(world_size: int, **options: Any) -> pl.Trainer:
     if "accelerator" not in options:
         options |= {"accelerator": "cpu", "plugins": [GroupEnvironment()]}
     return pl.Trainer(
-        devices=world_size,
+        **accelerator.placement(world_size),
         strategy="ddp",
         max_epochs=2,
         logger=False,
