@@ -3,24 +3,14 @@
 from __future__ import annotations
 
 import json
-import os
+import re
 import shlex
-import sys
 from collections.abc import Sequence
-from functools import partial
 from pathlib import Path
 from typing import NamedTuple
-from unittest.mock import patch
 
 import pytest
-import torch
-from torch.nn.attention import SDPBackend, sdpa_kernel
 
-import benchmarks.__main__ as command
-from benchmarks.harness import GPU_VARIABLE, TINY_VARIABLE
-from benchmarks.suites.one_gpu import attention, cases, measuring, runner, table
-from collectives.nn import _self_check
-from tests.support import accelerator
 from tests.support.docs import ROOT, run_command
 
 pytestmark = [pytest.mark.accelerator, pytest.mark.emulator]
@@ -141,61 +131,73 @@ def test_gpu_report(suite: str, tmp_path: Path) -> None:
     assert page.read_text(encoding="utf-8") == page_before
 
 
-TINY_ON_GPUS = {GPU_VARIABLE: "1", TINY_VARIABLE: "1"}
+# The suite's child process imports this script too, so the cases can use its functions.
+FAILING_CASES = """
+import os
+from functools import partial
+from unittest.mock import patch
 
+import torch
+from torch.nn.attention import SDPBackend, sdpa_kernel
 
-@patch.dict(os.environ, TINY_ON_GPUS)
-def find_attention_failures() -> list[str]:
-    """Measure one row of the one_gpu suite in this process, and return its failures."""
-    case = attention.part().cases[0]
-    return table.list_failures(case, runner.measure_case(case))
+from benchmarks.__main__ import main
+from benchmarks.suites.one_gpu import attention, runner
+from benchmarks.suites.one_gpu.cases import Case, Part
 
+def healthy():
+    return attention.part().cases[0].measure()
 
-@accelerator.ranks(1, group=False)
-def test_one_gpu_fails_if_attention_is_silently_unfused() -> None:
-    assert find_attention_failures() == []
+def unfused():
     with sdpa_kernel(SDPBackend.MATH):
-        (failure,) = find_attention_failures()
-    assert "(ours): FallbackError: no fused attention operator ran" in failure
+        return healthy()
 
-
-@pytest.mark.filterwarnings("ignore::collectives.errors.KernelWarning")
-@accelerator.ranks(1, group=False)
-def test_one_gpu_fails_if_a_kernel_fails_its_self_check() -> None:
+def wrong_kernel():
     with (
-        patch.dict(_self_check._cached_results, clear=True),
-        patch.object(_self_check, "_find_failure", return_value="it's wrong"),
+        patch.dict("collectives.nn._self_check._cached_results", clear=True),
+        patch("collectives.nn._self_check._find_failure", return_value="it's wrong"),
     ):
-        (failure,) = find_attention_failures()
-    assert "(ours): KernelWarning" in failure
+        return healthy()
 
+def too_large(function):
+    error = torch.OutOfMemoryError("first line\\nsecond line")
+    with patch.object(attention, function, side_effect=error):
+        return healthy()
 
-@accelerator.ranks(1, group=False)
-def test_one_gpu_only_fails_if_our_own_step_runs_out_of_memory() -> None:
-    def allocate() -> None:
-        raise torch.OutOfMemoryError("CUDA out of memory.\nHere is some advice.")
+CASES = {
+    "unfused": unfused,
+    "wrong kernel": wrong_kernel,
+    "large shard": partial(too_large, "_ours"),
+    "large sequence": partial(too_large, "_unsplit"),
+    "crash": partial(os._exit, 1),
+    "healthy": healthy,
+}
 
-    assert measuring.attempt(allocate) == cases.Problem("out of memory", is_failure=False)
-    failure = cases.Problem("OutOfMemoryError: CUDA out of memory.", is_failure=True)
-    assert measuring.attempt(allocate, must_fit=True) == failure
+if __name__ == "__main__":
+    cases = [Case(title, 8, measure) for title, measure in CASES.items()]
+    with patch.dict(runner.PARTS, {"failures": lambda: Part("", cases)}, clear=True):
+        main()
+"""
 
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("job_directory")
-def test_one_gpu_keeps_its_table_after_a_crash(tmp_path: Path) -> None:
+def test_one_gpu_fails_on_fallbacks_and_errors_but_keeps_its_table(tmp_path: Path) -> None:
+    script = tmp_path / "failing_cases.py"
+    script.write_text(FAILING_CASES, encoding="utf-8")
     file = tmp_path / "report.md"
-    crash = cases.Case("crash", ranks=1, measure=partial(os._exit, 1))
-    parts = {"crash": lambda: cases.Part("", [crash]), "attention": attention.part}
-    with (
-        patch.dict(os.environ),
-        patch.dict(runner.PARTS, parts, clear=True),
-        patch.object(command, "describe_gpu_machine", return_value=""),
-        patch.object(sys, "argv", ["benchmarks", "--tiny", "--gpu-report", str(file), "one_gpu"]),
-        pytest.raises(SystemExit, match=r"These suites failed .*: one_gpu"),
-    ):
-        command.main()
+    command = shlex.join(["python", str(script), "--tiny", "--gpu-report", str(file), "one_gpu"])
 
+    output = run_command(f"{command}; echo status $?")
+
+    assert output.endswith("status 1\n")
     report = file.read_text(encoding="utf-8")
-    (failure,) = [line for line in report.splitlines() if line.startswith("- ")]
-    assert failure.startswith("- crash (ours): BrokenProcessPool")
-    assert "| not causal" in report
+    assert re.findall(r"(?m)^- (.+) \(ours\): (\w+)", report) == [
+        ("unfused", "FallbackError"),
+        ("wrong kernel", "KernelWarning"),
+        ("large shard", "OutOfMemoryError"),
+        ("crash", "BrokenProcessPool"),
+    ]
+    assert report.count("\n- ") == 4
+    assert "second line" not in report
+    assert re.search(r"\| large sequence .* SDPA: out of memory", report)
+    assert re.search(r"\| healthy +\| \d", report)
