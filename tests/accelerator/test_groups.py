@@ -46,7 +46,7 @@ def test_first_exchange_may_leave_a_rank_idle(rank: int, subgroup: bool) -> None
     y = ring.permute(torch.full((1,), 1.0 + rank, device=ring.device), [(0, 1), (1, 0)])
     if rank < 2:
         assert y.item() == 2 - rank
-    dist.barrier(device_ids=[rank])
+    dist.barrier(device_ids=[accelerator.device().index])
 
 
 @accelerator.ranks(2, group=False)
@@ -132,7 +132,7 @@ def test_only_other_backends_need_a_collective_before_the_first_message(
     assert y.item() == [2, 1, 0][rank]
     if accelerator.IS_EMULATED:
         assert cuda_emulator.count_nccl_calls() == warm_ups + (rank < 2)
-    dist.barrier(device_ids=[rank])
+    dist.barrier(device_ids=[accelerator.device().index])
 
 
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")

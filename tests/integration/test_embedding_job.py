@@ -160,7 +160,7 @@ def check_runtimes(rank: int, world_size: int, directory: Path, **options: Any) 
         labels = {"labels": moved["id"], "negative_labels": moved["negative_id"]}
         return loss(queries, functions, LOGIT_SCALE, hard_negatives=negatives, **labels)
 
-    options |= {"devices": world_size, "strategy": "ddp"}
+    options |= {"strategy": "ddp", **accelerator.placement(world_size)}
     model: torch.nn.Module
     module = make_retriever(directory / str(rank))
     module.samples = module.samples[: world_size**2]  # A single global batch.

@@ -132,5 +132,6 @@ def test_a_stage_without_losses_under_a_trainer() -> None:
 
 @accelerator.ranks(2, timeout=60, group=False)
 def test_a_stage_without_losses_under_a_trainer_on_gpus() -> None:
-    options: Any = {"accelerator": "gpu", "devices": 2, "strategy": "ddp", "barebones": True}
+    options: Any = {"accelerator": "gpu", "strategy": "ddp", "barebones": True}
+    options |= accelerator.placement(2)
     check_stage_without_losses(lightning.Trainer(max_epochs=1, **options))

@@ -119,6 +119,7 @@ def test_recipe_matches_single_process(name: str, world_size: int, tmp_path: Pat
 @accelerator.lightning_ddp
 @accelerator.ranks(4)
 def test_job_matches_single_process_on_gpus(name: str, rows: int, tmp_path: Path) -> None:
+    accelerator.require(4)  # The example only predicts on a single node.
     check_job(name, (rows, 2), tmp_path, "cuda")
 
 
