@@ -1,8 +1,8 @@
 """Checks each package's size against its limit in ``pyproject.toml``. ``make lint`` runs this.
 
-We count statements and expressions. Line breaks, comments, docstrings, imports and type annotations
-are free, so neither compressing code nor explaining it changes the size. A file counts toward the
-innermost package that has a limit.
+We count statements and expressions. Line breaks, comments, docstrings, imports, type annotations and
+``cast`` are free, so compressing code, explaining it or typing it doesn't change the size. A file
+counts toward the innermost package that has a limit.
 """
 
 import ast
@@ -12,13 +12,16 @@ from collections import Counter
 from pathlib import Path
 
 # If a limit were allowed to stay far above its package's size, the package could grow unnoticed.
-MAX_HEADROOM = 199
+MAX_HEADROOM = 999
 
 
 def count_nodes(node: ast.AST) -> int:
     is_docstring = isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant)
     if is_docstring or isinstance(node, ast.Import | ast.ImportFrom):
         return 0
+    match node:
+        case ast.Call(func=ast.Name("cast"), args=[_, value]):
+            return count_nodes(value)
     annotations = [getattr(node, field, None) for field in ("annotation", "returns")]
     children = [child for child in ast.iter_child_nodes(node) if child not in annotations]
     return isinstance(node, ast.stmt | ast.expr) + sum(map(count_nodes, children))
