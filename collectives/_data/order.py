@@ -8,10 +8,10 @@ from collections.abc import Iterable, Sequence, Sized
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from .._engine.guards.samples import find_sampler
 from .._protocol.plan import Axis
 from .._utils.pickling import pickled_class
 from .._utils.reporting import rank_error, see_docs
+from .._utils.samplers import find_sampler
 from ..errors import CollectivesError
 from ..exchange import Exchange
 from .seeding import keep_generators, seed_generators

@@ -12,6 +12,7 @@
 ``precision``        accumulates fp16 and bf16 values in float32
 ``reporting``        formats error messages and tables
 ``rng``              saves and restores the global random number generators
+``samplers``         finds the sampler behind a loader
 ``torch_internals``  wraps the private PyTorch APIs that the core library uses
 ``torch_version``    explains that this version of PyTorch is missing one of those APIs
 ``tracebacks``       removes this library's frames from tracebacks

@@ -12,16 +12,14 @@ from functools import partial
 from typing import Any
 
 import torch.distributed as dist
-from torch.utils.data import RandomSampler, SubsetRandomSampler, WeightedRandomSampler
 
 from ..._protocol.plan import Axis, find_group
 from ..._utils.reporting import rank_error, see_docs
+from ..._utils.samplers import RANDOM_SAMPLERS, find_sampler
 from ..._utils.torch_internals import assume_constant_result
 from ...errors import ExchangeMismatch
 from ...topology._group import Group
 from ..endpoint import Endpoint, find_endpoint
-
-_RANDOM_SAMPLERS = (RandomSampler, SubsetRandomSampler, WeightedRandomSampler)
 
 
 @assume_constant_result
@@ -75,19 +73,6 @@ def repeats_batch(endpoint: Endpoint, group: Group, batch_size: int) -> bool:
     return False
 
 
-def find_sampler(loader: object) -> Any:
-    """Return the sampler that shards or shuffles a loader's samples, or ``None`` if we see none."""
-    sampler = getattr(loader, "batch_sampler", None)
-    if sampler is None:
-        sampler = loader
-    # Stop at our own samplers first, because their num_replicas can be slow to compute.
-    while sampler is not None and not hasattr(sampler, "shared_by"):
-        if hasattr(sampler, "num_replicas") or isinstance(sampler, _RANDOM_SAMPLERS):
-            break
-        sampler = getattr(sampler, "sampler", None)
-    return sampler
-
-
 def _find_loaders(endpoint: Endpoint) -> list[object]:
     """Return the framework's loaders whose samplers we can see, or else our own samplers."""
     samplers = endpoint.communicator.samplers
@@ -104,7 +89,7 @@ def _ranks_with_same_samples(sampler: Any) -> Sequence[int]:
     if not dist.is_initialized():
         return ()
     # The global generator may differ across ranks by the time a sampler shuffles with it.
-    is_unseeded = isinstance(sampler, _RANDOM_SAMPLERS) and sampler.generator is None
+    is_unseeded = isinstance(sampler, RANDOM_SAMPLERS) and sampler.generator is None
     if is_unseeded or getattr(sampler, "num_replicas", None) == dist.get_world_size():
         return [dist.get_rank()]
     return ()
