@@ -74,7 +74,7 @@ def test_padding_does_not_hide_a_mismatch() -> None:
         x = torch.ones(1, 1, 2, 8, dtype=torch.bfloat16)
         ring_attention(x, x, x[..., : 5 + exchange.rank], exchange)
 
-    with pytest.raises(ExchangeMismatch, match="value_dim"):
+    with pytest.raises(ExchangeMismatch, match=r"head_dim=\(8, 5\)"):
         simulate(2, program)
 
 
