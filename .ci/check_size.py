@@ -1,8 +1,8 @@
 """Checks each package's size against its limit in ``pyproject.toml``. ``make lint`` runs this.
 
-We count statements and expressions. Line breaks, comments, docstrings, imports, type annotations and
-``cast`` are free, so compressing code, explaining it or typing it doesn't change the size. A file
-counts toward the innermost package that has a limit.
+We count statements and expressions. Line breaks, comments, docstrings, imports, type annotations
+and ``cast`` are free, so compressing code, explaining it or typing it doesn't change the size. A
+file counts toward the innermost package that has a limit.
 """
 
 import ast

@@ -6,11 +6,12 @@ only measures a loader once. It would cut a longer epoch short, and skip a short
 
 from __future__ import annotations
 
+import zlib
 from typing import Any, TypeGuard
 
+from collectives._data.agreement import different_orders
 from collectives._data.batch_sampler import GlobalBatchSampler
 from collectives._operations.host_values import CallKey, min_and_max
-from collectives.errors import ExchangeMismatch
 
 from . import internals
 from .trainer_state import flatten_loaders, index_sampler, is_plain_loader, running_loaders
@@ -63,10 +64,11 @@ class Samplers:
             self.measure()
 
     def start_validation(self) -> None:
-        """Raise an error if an evaluation loader has grown since the Trainer measured it."""
-        if self._trainer.reload_dataloaders_every_n_epochs == 1:
-            return
+        """Raise an error if a loader differs across ranks, or has grown since it was measured."""
         for sampler in filter(_is_ours, map(index_sampler, running_loaders(self._trainer))):
+            _compare_order(sampler)
+            if self._trainer.reload_dataloaders_every_n_epochs == 1:
+                continue
             measured = self._validation_lengths.setdefault(sampler, len(sampler))
             if len(sampler) > measured:
                 raise sampler.sampler.error(
@@ -77,21 +79,20 @@ class Samplers:
                 )
 
     def compare_orders(self) -> None:
-        """Raise an error if a user's sampler gave the ranks different orders for this epoch."""
-        for sampler in self.visible():
-            order = sampler.sampler
-            if not (order.is_sampler and order.exchange.check_samples):
-                continue
-            checksum = sampler.find_epoch().options["checksum"]
-            lowest, highest = min_and_max(order.exchange, CallKey("compare_orders"), [checksum])
-            if lowest != highest:
-                raise order.error(
-                    f"the {order.name}'s order differs across ranks, so their slices don't add up"
-                    " to one global batch",
-                    "Build the same sampler on every rank: use the same weights, seed anything"
-                    " random in its constructor, and sort any set of strings that it loops over.",
-                    kind=ExchangeMismatch,
-                )
+        """Raise an error if the ranks have different orders for this training epoch."""
+        for sampler in self.in_use():
+            _compare_order(sampler)
+
+
+def _compare_order(sampler: GlobalBatchSampler) -> None:
+    order = sampler.sampler
+    if not order.exchange.check_samples:
+        return
+    epoch = sampler.find_epoch()
+    checksum = zlib.crc32(epoch.describe().encode())
+    lowest, highest = min_and_max(order.exchange, CallKey("compare_orders"), [checksum])
+    if lowest != highest:
+        raise different_orders(order, epoch, "another rank doesn't")
 
 
 def _is_ours(sampler: object) -> TypeGuard[GlobalBatchSampler]:

@@ -8,8 +8,10 @@
 
 These modules support ``batch_sampler``:
 
-``order``           tracks the epoch, and runs a user's sampler under seeded generators
+``position``        tracks the epoch and step that the next pass starts at
+``order``           holds the options, and runs a user's sampler under seeded generators
 ``epoch``           cuts an epoch into global batches, and slices them for a rank
+``agreement``       checks that all ranks have the same order
 ``permutation``     shuffles a dataset's indices without storing them
 
 The remaining modules support ``gather_samples``:

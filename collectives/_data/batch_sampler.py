@@ -18,9 +18,10 @@ from .._protocol.plan import Axis
 from .._utils.call_site import find_direct_caller, is_called_by
 from .._utils.pickling import pickled_function
 from .._utils.torch_internals import read_loader_state
-from ..errors import ArgumentError, CheckpointError
+from ..errors import ArgumentError, CollectivesError
 from ..exchange import Exchange
 from ..topology._group import Group
+from .agreement import compare_in_store
 from .epoch import Epoch
 from .order import NAME, STATE_KEY, Order
 from .sampler import check_whole_job, find_replicas, is_sampler, register_sampler
@@ -80,6 +81,7 @@ def global_batch_sampler(
             starts a second epoch without calling ``set_epoch``.
         CheckpointError: When resuming mid-epoch with a different dataset length, order, ``shuffle``
             or ``seed``, or with a ``batch_size`` that changes the samples of an optimizer step.
+        ExchangeMismatch: If the ranks have different seeds, dataset lengths or orders.
 
     Example:
         >>> def program(adapter):
@@ -146,9 +148,7 @@ class GlobalBatchSampler(DistributedSampler[list[int]]):
 
     @override
     def __len__(self) -> int:
-        # Fabric's count may already be the next epoch's.
-        epoch = self._order.given_epoch()
-        return self.find_epoch(self._order.latest_epoch if epoch is None else epoch).num_steps
+        return self.find_epoch().num_steps
 
     @override
     def __iter__(self) -> Iterator[list[int]]:
@@ -183,11 +183,15 @@ class GlobalBatchSampler(DistributedSampler[list[int]]):
     def set_epoch(self, epoch: int) -> None:
         """Choose the order for the next pass. A Trainer uses its own epoch instead."""
         # If the sampler was passed as sampler=, Fabric calls this method with its own count.
-        loaders = self._order.exchange._adapter.loaders()
+        order = self._order
+        loaders = order.exchange._adapter.loaders()
         if any(getattr(loader, "sampler", None) is self for loader in loaders):
-            self._order.set_epoch(epoch)
-        else:
-            self._order.chosen_epoch = operator.index(epoch)
+            order.set_epoch(epoch)
+        elif order.trainer_epoch() is None:
+            epoch = operator.index(epoch)
+            if order.position.is_pass_ahead_of(epoch):
+                order.position.cancel_pass()
+            order.choose_epoch(epoch)
 
     def resume_from(self, state: dict[str, Any]) -> None:
         """Make the next pass continue from a ``StatefulDataLoader``'s saved state.
@@ -209,12 +213,12 @@ class GlobalBatchSampler(DistributedSampler[list[int]]):
             step = epoch.num_steps
         else:
             step = epoch.convert_step(step, [position[STATE_KEY]])
-        self._order.saved_position = epoch.position(step)
+        self._order.position.resume(epoch.number, range(step, epoch.num_steps))
 
     def find_epoch(self, number: int | None = None, *, is_new_pass: bool = False) -> Epoch:
-        """Return an epoch's global batches. By default, it's the epoch for a new pass."""
+        """Return an epoch's global batches. By default, it's the current or next loop's epoch."""
         if number is None:
-            number = self._order.next_epoch() or 0
+            number = self._order.current_epoch()
         return Epoch(
             self._order, number, self.batch_size, drop_last=self.drop_last, is_new_pass=is_new_pass
         )
@@ -244,99 +248,130 @@ class _Pass(Iterator[list[int]]):
     def __init__(self, sampler: GlobalBatchSampler) -> None:
         self._sampler = sampler
         self._order = sampler._order
+        self._position = sampler._order.position
         self._epoch: Epoch | None = None  # Chosen late, as loaders create iterators they never use.
         self._step = 0
         self._batches: Iterator[list[int]] | None = None
-        self._had_epoch = self._order.next_epoch() is not None
-        self._may_get_epoch_late = self._order.counted_epoch is None
-        self._was_saved = False
+        self.is_early = False
+        self._position.add_pass(self)
+
+    @property
+    def epoch(self) -> int | None:
+        """This pass's epoch, or ``None`` if it hasn't started."""
+        return None if self._epoch is None else self._epoch.number
 
     def __next__(self) -> list[int]:
-        if self._may_get_epoch_late:
-            self._check_epoch_came_first()
+        position = self._position
+        if position.latest_pass is None:
+            raise self._too_late()
         if self._batches is None:
             self._batches = self._start()
+        if position.find_pass() is self and self.epoch == position.epoch:
+            position.num_requests += 1
         batch = next(self._batches)
         self._step += 1
-        if not self._had_epoch and self._step == self._find_epoch().num_steps:
-            self._order.is_used_up = True
         return batch
-
-    def _check_epoch_came_first(self) -> None:
-        """Raise an error if a Trainer runs this sampler without a ``LightningAdapter``.
-
-        Unlike Fabric or a custom loop, a Trainer starts its first pass before it sets the epoch.
-        """
-        order = self._order
-        if order.counted_epoch is None and (self._had_epoch or order.chosen_epoch is None):
-            return
-        self._may_get_epoch_late = False
-        # Saving a StatefulDataLoader before its first loop also starts a pass early.
-        is_harmless = self._was_saved and not order.counted_epoch
-        if not is_harmless and order.exchange._adapter.epoch() is None:
-            raise order.error(
-                "set_epoch was called after this pass began, so a resumed epoch would get the wrong"
-                " samples",
-                "Under a Trainer, give the sampler an Exchange with LightningAdapter(self), adding"
-                " group=torch.distributed.group.WORLD if you use tensor parallelism. In a custom"
-                " loop, call set_epoch before iter(loader).",
-            )
 
     def _start(self) -> Iterator[list[int]]:
         order = self._order
-        self._load_position()
-        if order.shuffle and order.is_used_up and not self._had_epoch and self._epoch is None:
-            # We can't count the passes ourselves, since a rank may have made an extra one.
-            raise order.error(
-                "a second epoch started without a call to set_epoch, so it wouldn't be reshuffled",
-                "Call sampler.set_epoch(epoch) before every epoch. For evaluation, pass"
-                " shuffle=False instead.",
-            )
+        position = self._position
+        trainer_epoch = order.trainer_epoch()
         if self._epoch is None:
-            self._epoch = self._sampler.find_epoch(is_new_pass=True)
-        order.latest_epoch = self._epoch.number
+            if trainer_epoch is not None:
+                order.choose_epoch(trainer_epoch)
+            elif position.fabric_count is None:
+                self._check_repeat()
+            elif position.source == "load_state_dict":  # The loader has just finished that state.
+                position.move(position.epoch + 1)
+            self._epoch = self._sampler.find_epoch(position.epoch, is_new_pass=True)
+            self._step = position.step
+            position.num_requests = 0
         step = order.exchange._adapter.first_step(self._sampler)
         if step is not None:
             self._step = step
+        if trainer_epoch is None:  # A Trainer compares the orders once its hooks have run.
+            compare_in_store(order, self._epoch)
         return self._sampler._batches(self._epoch, self._step)
+
+    def _check_repeat(self) -> None:
+        """Handle a custom loop that starts a pass at a position that an earlier pass has used."""
+        order = self._order
+        position = self._position
+        is_loaded = position.source == "load_state_dict"
+        if not position.num_requests and not is_loaded:
+            return
+        num_steps = self._sampler.find_epoch(position.epoch).num_steps
+        is_used_up = is_loaded or position.step + position.num_requests >= num_steps
+        is_chosen = position.source == "set_epoch"
+        if is_used_up and order.shuffle and not is_chosen:
+            # We can't count the passes ourselves, since a rank may have made an extra one.
+            raise order.error(
+                "a second epoch started without a call to set_epoch, so it wouldn't be reshuffled",
+                "Call sampler.set_epoch(epoch) before every epoch, and if you look at a batch of a"
+                " resumed run, do that before restoring its state. For evaluation, pass"
+                " shuffle=False instead.",
+            )
+        # If a loop needs no set_epoch, any pass may be its next epoch. Otherwise, the earlier pass
+        # was only a look at the data, unless it reached the end, which prefetching may also do.
+        needs_set_epoch = order.shuffle or is_chosen
+        if position.step == 0 or (needs_set_epoch and not is_used_up):
+            return
+        if needs_set_epoch or not is_used_up:
+            raise order.error(
+                f"a second pass started in epoch {position.epoch}, which resumed at step"
+                f" {position.step}, so it's unclear which step it should start at",
+                "If the first pass only looked at a batch, do that before calling resume_from; if"
+                " it ended the epoch, pass the next epoch to sampler.set_epoch.",
+            )
+        position.move(position.epoch)
+
+    def _too_late(self) -> CollectivesError:
+        """Return the error for a pass that began before its position was set."""
+        if self._position.rest is not None and self._position.source == "nobody":
+            return self._order.error(
+                "resume_from was called after the loader's current pass began, so that pass is at"
+                " the wrong batch",
+                "Call resume_from before the loader's first loop or state_dict(), or if you're"
+                " going back to an earlier state, start a new loop before you save again.",
+            )
+        return self._order.error(
+            "set_epoch was called after this pass began, so a resumed epoch would get the wrong"
+            " samples",
+            "Under a Trainer, give the sampler an Exchange with LightningAdapter(self), adding"
+            " group=torch.distributed.group.WORLD if you use tensor parallelism; in a custom loop,"
+            " call set_epoch before iter(loader) and before its first state_dict().",
+        )
 
     def state_dict(self) -> dict[str, Any]:
         """Return the position, which is the same on all ranks."""
-        self._load_position()
-        self._was_saved = True
-        return self._find_epoch().position(self._step)
+        position = self._position
+        if position.latest_pass is None and position.rest is not None:
+            raise self._too_late()
+        if self._batches is None:
+            self.is_early = True
+        if self._epoch is None:
+            return self._sampler.find_epoch().position(position.step)
+        return self._epoch.position(self._step)
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Continue from a saved position, unless the user has moved on to another epoch."""
         order = self._order
+        position = self._position
         if order.exchange._adapter.first_step(self._sampler) is not None:
             return  # The Trainer's own counters are more reliable.
         if STATE_KEY not in state:
-            self._find_epoch().check_options([])
-        if order.given_epoch() == 0 < state["epoch"]:
-            raise order.error(
-                f"the loader was saved in epoch {state['epoch']}, but its epoch was just set to 0",
-                "To continue the run, pass the saved epoch to set_epoch, or in Fabric, give the"
-                " sampler an Exchange with a FabricAdapter. To start over, don't load this state.",
-                kind=CheckpointError,
-            )
-        if order.given_epoch() not in (None, state["epoch"]):
+            self._sampler.find_epoch().check_options([])
+        trainer_epoch = order.trainer_epoch()
+        if trainer_epoch is not None:
+            position.move(trainer_epoch, "set_epoch")
+        # The loader only passes the state on now, so an unused epoch was chosen for this very pass.
+        is_chosen = position.source == "set_epoch" and not position.num_requests
+        if is_chosen and position.epoch != state["epoch"]:
+            order.check_not_restarted(position.epoch, saved_epoch=state["epoch"])
             return
         self._epoch = self._sampler.find_epoch(state["epoch"], is_new_pass=True)
         is_over = state["step"] >= state["num_steps"]
         if not is_over:
             self._epoch.check_options([state[STATE_KEY]])
-        order.latest_epoch = state["epoch"]
-        order.is_used_up = True
-        if order.counted_epoch is not None:  # The loader may go straight to the next pass.
-            order.counted_epoch = state["epoch"] + 1
         self._step = self._epoch.num_steps if is_over else state["step"]
-
-    def _load_position(self) -> None:
-        position = self._order.saved_position
-        if position is not None:
-            self._order.saved_position = None
-            self.load_state_dict(position)
-
-    def _find_epoch(self) -> Epoch:
-        return self._epoch or self._sampler.find_epoch()
+        position.move(state["epoch"], "set_epoch" if is_chosen else "load_state_dict")

@@ -66,6 +66,13 @@ class Epoch:
             "num_steps": self.num_steps,
         }
 
+    def describe(self) -> str:
+        """Describe what decides the samples and their seeds, for comparing it across ranks."""
+        text = f"seed={self._order.seed} and {self._length} samples"
+        if "checksum" in self.options:
+            text += f" with checksum {self.options['checksum']:08x}"
+        return text
+
     def check_options(self, saved: Sequence[object]) -> None:
         """Raise an error unless an unfinished epoch was saved with this epoch's options."""
         if self.options not in saved:
@@ -116,7 +123,7 @@ class Epoch:
         bounds = self._bounds if self._batch_size is None else self._bounds[-3:]
         return np.diff(np.minimum(bounds, self._length))
 
-    def batches(self, replicas: Group, first_step: int) -> Iterator[Batch[int]]:
+    def batches(self, replicas: Group, first_step: int) -> Iterator[Batch]:
         """Yield this rank's slice of each global batch, starting at ``first_step``."""
         key = f"{self._order.seed} {self.number}"
         lookup = self._lookup()

@@ -72,7 +72,7 @@ def find_indices(
             raise SampleError(problem, f"Use shuffle=False for evaluation, or {PASS_IDS_HINT}.")
 
     if isinstance(sampler, GlobalBatchSampler):  # Don't start a new epoch.
-        sampler = sampler._batches(sampler.find_epoch(sampler.sampler.latest_epoch))
+        sampler = sampler._batches(sampler.find_epoch(sampler.sampler.position.epoch))
     steps = [_to_indices(keys) for keys in sampler]
     _check_nothing_dropped(outputs, len(steps), loader)
     _check_count(outputs, len(steps[:scheduled]))
@@ -150,7 +150,7 @@ def _as_distributed_sampler(sampler: GlobalBatchSampler) -> DistributedSampler[A
     options = ReplicatedSampler[Any](
         order.dataset, sampler.num_replicas, sampler.rank, order.shuffle, order.seed
     )
-    options.set_epoch(order.latest_epoch)
+    options.set_epoch(order.position.epoch)
     return options
 
 

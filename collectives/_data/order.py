@@ -1,19 +1,22 @@
-"""Tracks which epoch ``global_batch_sampler`` is in, and runs a user's sampler for that epoch."""
+"""Holds ``global_batch_sampler``'s options and position, and runs a user's sampler for an epoch."""
 
 from __future__ import annotations
 
 import zlib
 from array import array
-from collections.abc import Iterable, Sequence, Sized
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator, Sequence, Sized
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from .._protocol.plan import Axis
 from .._utils.pickling import pickled_class
 from .._utils.reporting import rank_error, see_docs
 from .._utils.samplers import find_sampler
-from ..errors import CollectivesError
+from .._utils.torch_internals import is_loader_exhausted
+from ..errors import CheckpointError, CollectivesError
 from ..exchange import Exchange
+from .position import Position
+from .sampler import is_sampler
 from .seeding import keep_generators, seed_generators
 
 NAME = "global_batch_sampler"
@@ -32,15 +35,11 @@ class Listing(NamedTuple):
 @pickled_class("sample_order")
 @dataclass(eq=False)
 class Order:
-    """The options and the epoch, which a sampler shares with the copies that frameworks make.
+    """The options and the position, which a sampler shares with the copies that frameworks make.
 
     Attributes:
         dataset: The dataset. If ``is_sampler``, the user's sampler or a function that returns it.
-        chosen_epoch: The epoch that the user last passed to ``set_epoch``, if any.
-        counted_epoch: The next pass's epoch according to Fabric, if it's running the loader.
-        latest_epoch: The epoch of the latest pass that was started or restored.
-        is_used_up: Whether a new pass would repeat batches unless it's given a new epoch.
-        saved_position: The position that the next pass continues from, if any.
+        position: Where the next pass starts.
         listing: The latest result of running the user's sampler.
     """
 
@@ -51,32 +50,101 @@ class Order:
     seed: int
     allow_empty: bool
     is_sampler: bool = False
-    chosen_epoch: int | None = None
-    counted_epoch: int | None = None
-    latest_epoch: int = 0
-    is_used_up: bool = False
-    saved_position: dict[str, Any] | None = None
+    position: Position = field(default_factory=Position)
     listing: Listing | None = None
 
     def __getstate__(self) -> dict[str, Any]:
         """Exclude the listing, which is large and can be recomputed."""
         return {**self.__dict__, "listing": None}
 
-    # ---- epochs ----------------------------------------------------------------------------------
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        """Load a pickle, including one from before the position was a single object."""
+        state = {"position": _convert_position(state), **state}
+        vars(self).update({name: state[name] for name in state.keys() & self.__dataclass_fields__})
 
-    def set_epoch(self, epoch: int) -> None:
-        """Advance the epoch when Fabric starts a pass. After a resume, it counts from 0 again."""
-        self.counted_epoch = 0 if epoch == 0 else max(epoch, self.latest_epoch + 1)
+    # ---- moving the position ---------------------------------------------------------------------
 
-    def given_epoch(self) -> int | None:
-        """Return the epoch according to the Trainer or the user, if either provides one."""
-        epoch = self.exchange._adapter.epoch()
-        return self.chosen_epoch if epoch is None else epoch
+    def set_epoch(self, count: int) -> None:
+        """Note that Fabric starts a pass. It only calls this method because of its name."""
+        if self.trainer_epoch() is not None:
+            return
+        position = self.position
+        previous = position.fabric_count
+        if previous is None:
+            # Fabric calls this before it creates a pass, but a Trainer calls it afterward.
+            existing = position.find_pass()
+            if existing is not None and (count > 0 or not existing.is_early):
+                position.cancel_pass()
+        # Two loaders that share this sampler report the same count, and get the same epoch.
+        is_new = previous != count or position.source == "load_state_dict"
+        if is_new and position.is_spent():
+            self._check_no_peek()
+            position.move(position.epoch + 1)
+        position.fabric_count = count
 
-    def next_epoch(self) -> int | None:
-        """Return the epoch for a new pass, or None if nobody has set one."""
-        epoch = self.given_epoch()
-        return self.counted_epoch if epoch is None else epoch
+    def choose_epoch(self, epoch: int) -> None:
+        """Move to the epoch that the user or the Trainer asks for."""
+        position = self.position
+        if position.rest is not None and not position.num_requests:
+            self.check_not_restarted(epoch, saved_epoch=position.epoch)
+        position.choose(epoch)
+
+    def trainer_epoch(self) -> int | None:
+        """Return the Trainer's epoch, or None if no Trainer is running."""
+        return self.exchange._adapter.epoch()
+
+    def current_epoch(self) -> int:
+        """Return the epoch of the loop that's running, or else the next loop's."""
+        epoch = self.trainer_epoch()
+        if epoch is not None:
+            return epoch
+        position = self.position
+        latest = position.find_pass()
+        started = None if latest is None or position.source == "set_epoch" else latest.epoch
+        if started is not None and not self._has_exhausted_loader():
+            return started
+        return position.epoch + position.is_spent()
+
+    def check_not_restarted(self, epoch: int, *, saved_epoch: int) -> None:
+        """Raise an error if a resumed run seems to count its epochs from 0 again."""
+        if epoch == 0 < saved_epoch:
+            raise self.error(
+                f"the loader was saved in epoch {saved_epoch}, but its epoch was just set to 0",
+                "To continue the run, pass the saved epoch to set_epoch, or in Fabric, give the"
+                " sampler an Exchange with a FabricAdapter. To start over, don't load this state.",
+                kind=CheckpointError,
+            )
+
+    def _check_no_peek(self) -> None:
+        """Raise an error if Fabric would leave a resumed epoch after a single batch.
+
+        That may be a look at the data, or a loop with a limit on its batches.
+        """
+        position = self.position
+        if not position.rest or self._has_exhausted_loader():
+            return
+        loader = next(self._loaders(), None)
+        num_prefetched = 0
+        if loader is not None and loader.num_workers > 0:
+            if len(position.rest) == 1 and not hasattr(loader, "state_dict"):
+                return  # A plain loader doesn't show whether its loop went on after the last batch.
+            num_prefetched = loader.num_workers * loader.prefetch_factor
+        if position.num_requests == num_prefetched + 1:
+            raise self.error(
+                f"a loop read one batch of resumed epoch {position.epoch}, and Fabric would now"
+                " skip the rest of that epoch",
+                "If you only looked at that batch, do that before calling resume_from; if the loop"
+                " ended the epoch on purpose, call sampler.set_epoch(epoch) before every epoch.",
+            )
+
+    def _has_exhausted_loader(self) -> bool:
+        return any(map(is_loader_exhausted, self._loaders()))
+
+    def _loaders(self) -> Iterator[Any]:
+        """Yield the loaders that Fabric set up with this sampler."""
+        for loader in self.exchange._adapter.loaders():
+            if getattr(find_sampler(loader), "_order", None) is self:
+                yield loader
 
     # ---- a user's sampler ------------------------------------------------------------------------
 
@@ -124,7 +192,8 @@ class Order:
                 "Pass the dataset itself, or build the sampler with num_replicas=1 and rank=0.",
             )
         inner: Any = getattr(sampler, "sampler", None)  # It may be a BatchSampler.
-        for level in (sampler, inner):
+        # A wrapper's set_epoch may pass another number on, so the innermost samplers go first.
+        for level in (*_find_nested(sampler, seen={id(sampler)}), sampler, inner):
             if hasattr(level, "set_epoch"):
                 level.set_epoch(epoch)
         return sampler  # type: ignore[no-any-return]
@@ -137,3 +206,24 @@ class Order:
     def error(self, problem: str, hint: str, **options: Any) -> CollectivesError:
         """Return an error that names the sampler and the rank."""
         return rank_error(self.exchange, NAME, problem, hint, **options)
+
+
+def _find_nested(wrapper: object, seen: set[int]) -> Iterator[Any]:
+    """Yield the samplers that a sampler wraps at any depth, innermost first."""
+    for value in getattr(wrapper, "__dict__", {}).values():
+        has_samplers = isinstance(value, list | tuple) and any(map(is_sampler, value[:1]))
+        for nested in filter(is_sampler, value if has_samplers else [value]):
+            if id(nested) not in seen:
+                seen.add(id(nested))
+                yield from _find_nested(nested, seen)
+                yield nested
+
+
+def _convert_position(state: dict[str, Any]) -> Position:
+    """Return the position of an Order whose pickle has separate attributes for it."""
+    position = Position(state.get("counted_epoch") or 0)
+    if saved := state.get("saved_position"):
+        position.move(saved["epoch"], rest=range(saved["step"], saved["num_steps"]))
+    if state.get("chosen_epoch") is not None:
+        position.choose(state["chosen_epoch"])
+    return position

@@ -11,7 +11,7 @@ import random
 import struct
 from collections.abc import Callable, Iterator, Sequence, Sized
 from contextlib import contextmanager
-from copy import copy
+from contextvars import ContextVar
 from functools import partial
 from hashlib import blake2b
 from typing import Any, NoReturn, override
@@ -27,13 +27,17 @@ from ..errors import ArgumentError
 _CANNOT_SEED = (
     "SeededDataset: cannot seed these samples, because their indices didn't come straight from"
     " global_batch_sampler. Write DataLoader(SeededDataset(dataset), batch_sampler=...) with that"
-    " sampler, and put any Subset or other wrapper inside SeededDataset. To look at a sample, or to"
-    " load without seeds, use the original dataset."
+    " sampler, whose batch_size counts all ranks, so multiply a per-rank batch size by the number"
+    " of data-parallel ranks. Put any Subset or other wrapper inside SeededDataset. To look at a"
+    " sample, use the original dataset."
 )
+# The IDs of the samples that SeededDataset returned last, and the seed for collating them. We can't
+# store that seed on their list, because a collate_fn may return the list itself.
+_latest_samples = ContextVar[tuple[list[int], str] | None]("latest_samples", default=None)
 
 
-class Batch[T](list[T]):
-    """One rank's indices or samples. Its attributes go to the loader's workers along with it."""
+class Batch(list[int]):
+    """One rank's indices. Its attributes go to the loader's workers along with it."""
 
     __slots__ = ("epoch_key", "start")
     epoch_key: str  # The sampler's seed and the epoch.
@@ -129,12 +133,14 @@ class SeededDataset[T](Dataset[T]):
     def __getitems__(self, indices: list[int]) -> list[T]:
         if not isinstance(indices, Batch):
             raise ArgumentError(_CANNOT_SEED)
-        samples: Batch[Any] = copy(indices)  # Keeps the attributes, for seeded_collate.
+        samples = []
+        collate_key = f"{indices.epoch_key} batch {indices.start}"
         with keep_generators():
             for offset, index in enumerate(indices):
                 seed_generators(f"{indices.epoch_key} {indices.start + offset}")
-                samples[offset] = _load(self.__wrapped__, index)
-            _seed_for_collate(samples)  # In a worker, the generators keep this seed.
+                samples.append(_load(self.__wrapped__, index))
+            seed_generators(collate_key)  # In a worker, the generators keep this seed.
+        _latest_samples.set((list(map(id, samples)), collate_key))
         return samples
 
     @staticmethod
@@ -162,14 +168,11 @@ def _load(dataset: Any, index: int) -> Any:
             )
 
 
-def _seed_for_collate(samples: Batch[Any]) -> None:
-    seed_generators(f"{samples.epoch_key} batch {samples.start}")
-
-
 @pickled_function("seeded_collate")
 def _collate(collate_fn: Callable[[list[Any]], Any], samples: list[Any]) -> Any:
-    if not isinstance(samples, Batch):  # The user is collating some samples by hand.
+    ids, key = _latest_samples.get() or (None, "")
+    if list(map(id, samples)) != ids:  # The user is collating some samples by hand.
         return collate_fn(samples)
     with keep_generators():
-        _seed_for_collate(samples)
+        seed_generators(key)
         return collate_fn(samples)

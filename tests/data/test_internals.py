@@ -19,6 +19,7 @@ from adapters._lightning.trainer_state import is_plain_loader
 from adapters.lightning import LightningAdapter
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Mesh, Ring, distributed_sampler, gather_samples
+from collectives._data.agreement import _Board
 from collectives._data.loader_indices import unwrap_lightning_data
 from collectives._data.packing import pack
 from collectives._data.permutation import Permutation
@@ -308,3 +309,9 @@ def test_fixes_for_different_random_crops_work(world_size: int) -> None:
 
     seed_everything(0, workers=True)
     make_trainer(world_size, max_steps=1).fit(Rejected(mesh, 1, generator=True))
+
+
+@pytest.mark.ranks(2)
+def test_orders_from_an_earlier_run_in_the_same_store_are_ignored() -> None:
+    for seed in ("first run", "second run"):
+        assert _Board(torch.distributed.group.WORLD).post("epoch 0", seed) == seed

@@ -197,6 +197,18 @@ def test_samples_are_never_silently_unseeded(make_loader):
         list(make_loader(SeededDataset(Noise())))
 
 
+def test_hint_keeps_the_global_batch_of_a_loader_with_a_batch_size():
+    def program(adapter):
+        ring = Exchange(Ring, adapter)
+        dataset = SeededDataset(range(16))
+        with pytest.raises(ArgumentError, match="multiply a per-rank batch size by the number"):
+            list(DataLoader(dataset, batch_size=4))
+        sampler = global_batch_sampler(dataset, ring, batch_size=4 * ring.size, replicate=())
+        return [len(batch) for batch in DataLoader(dataset, batch_sampler=sampler)]
+
+    assert simulate(2, program) == [[4, 4], [4, 4]]
+
+
 @pytest.mark.parametrize("dataset", [ChainDataset([]), iter([1]), None])
 def test_dataset_must_be_map_style(dataset):
     with pytest.raises(ArgumentError, match="expected a map-style dataset"):

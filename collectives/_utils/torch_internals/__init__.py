@@ -436,6 +436,14 @@ def has_dataset_state(state: dict[str, Any]) -> bool:
     return False
 
 
+def is_loader_exhausted(loader: Any) -> bool:
+    """Return whether a loop has read a ``StatefulDataLoader``'s latest pass to its end.
+
+    Its ``state_dict`` also says so, but calling that can start a new pass.
+    """
+    return getattr(getattr(loader, "_iterator", None), "_finished", False)
+
+
 def resumes_finished_epoch(loader: Any) -> bool | None:
     """Return whether a ``StatefulDataLoader`` is about to resume from the end of an epoch.
 

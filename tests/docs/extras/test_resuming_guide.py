@@ -1,5 +1,6 @@
 """Compares the recipes in "Resuming on any number of ranks" with an uninterrupted run."""
 
+import re
 import shutil
 import textwrap
 from functools import partial
@@ -242,6 +243,8 @@ def test_epoch_mean_of_a_contrastive_loss(rank):
     module = make_module(WithEverything, log_epoch_mean=recipe(GAPS, "log_epoch_mean"))
     module.ring = Exchange(Ring, RawDDPAdapter())
     alone = Exchange(Ring, RawDDPAdapter(alone=True))
+    guide = (docs.ROOT / "docs/howto/resuming.md").read_text("utf-8")
+    (losses,) = re.findall(r"`(.*\.expand\(.*)`", guide)
     logged, expected = [], []
     module.log = lambda _name, value: logged.append(value)
     for batch_idx, sizes in enumerate([[5, 2], [0, 3]]):
@@ -249,8 +252,11 @@ def test_epoch_mean_of_a_contrastive_loss(rank):
         expected += [ClipLoss(alone)(*pairs, logit_scale=1.0)] * sum(sizes)
         images, texts = pairs.split(sizes, dim=1)[rank]
         loss = ClipLoss(module.ring)(images, texts, logit_scale=1.0)
-        module.log_epoch_mean(loss.expand(module.ring.all_reduce(len(images))), batch_idx)
+        names = {"self": module, "loss": loss, "images": images}
+        module.log_epoch_mean(eval(losses, names), batch_idx)
     torch.testing.assert_close(logged[-1], torch.stack(expected).mean())
+    # The totals count each sample once, so they stay right on another number of ranks.
+    assert module.totals[1] == len(expected)
 
 
 # ---- other recipes -------------------------------------------------------------------------------
