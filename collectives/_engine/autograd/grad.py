@@ -11,6 +11,7 @@ from torch import Tensor
 from ..._utils.reporting import Ranked, rank_error
 from .. import guards
 from ..communicator import Communicator
+from ..copies import count_holders
 from .dry_run import is_dry_run
 
 
@@ -55,9 +56,12 @@ def grad(
     Autograd skips nodes that aren't on a path from an output to an input. To put an entire token
     chain on that path, we add its last token to the outputs and its root to the inputs.
     """
-    count = guards.in_grad(
-        communicators, outputs, inputs, same_loss=same_loss, create_graph=create_graph
-    )
+    count = 1  # The number of ranks that have the same outputs.
+    if same_loss is not False and inputs and any(x.has_real_peers for x in communicators):
+        counts = count_holders(outputs, inputs, same_loss=same_loss is True)
+        guards.in_grad(communicators[0], counts, same_loss=same_loss, create_graph=create_graph)
+        if same_loss:
+            count = max(filter(None, counts), default=1)
     starts = []
     start_gradients = []
     for output, gradient in zip(outputs, grad_outputs, strict=True):

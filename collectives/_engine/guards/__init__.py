@@ -2,7 +2,7 @@
 
 You don't need these files to understand how an exchange works. The engine and the operations only
 import this module. They call the functions below at fixed points, and a few operations also call a
-check that this module re-exports.
+check that this module re-exports. A guard only raises errors, so no result depends on one.
 
 ``early_reads``       the rank is read before there's a process group
 ``partial_model``     a model that's missing shards runs on a single rank
@@ -40,6 +40,7 @@ from ..._utils.compiler import disable_compile
 from ..._utils.torch_internals.fsdp2 import uses_fsdp2
 from ..call import Call
 from ..communicator import Communicator
+from ..copies import COPYING_COLLECTIVES
 from ..endpoint import Endpoint
 from ..gradient_flow import GradientFlow
 from . import (
@@ -58,8 +59,6 @@ from .porting import explain_keywords as explain_keywords
 from .porting import output_list_error as output_list_error
 from .porting import reject_omitted_operation as reject_omitted_operation
 from .samples import check_same_samples as check_same_samples
-from .shared_results import mark_counted_once as mark_counted_once
-from .shared_results import mark_split as mark_split
 from .unused_results import is_barrier as is_barrier
 from .unused_results import reject_if_unused as reject_if_unused
 
@@ -118,9 +117,9 @@ def after_collective(
     """Run when all exchanges in a collective over ``ranks`` have finished, in eager mode."""
     if name == "all_gather":
         communicator.add_gathered(outputs, ranks)
-    if torch.is_grad_enabled() and not is_for_loss:
-        copies = shared_results.Copies(communicator, name, ranks, is_chained=is_chained)
-        copies.mark(inputs, outputs)
+    # A function, which isn't chained, has no grad method that the error could point to.
+    if torch.is_grad_enabled() and name in COPYING_COLLECTIVES and is_chained and not is_for_loss:
+        shared_results.watch_torch_grad(communicator, inputs, outputs)
 
 
 # ---- compiled graphs -----------------------------------------------------------------------------
@@ -135,7 +134,6 @@ def before_compiled_call(endpoint: Endpoint, operation: str) -> None:
 def after_compiled_call(call: Call, label: Label, node: Any) -> None:
     """Run after a compiled graph's exchange in grad mode. ``node`` is the graph's autograd node."""
     skipped_backward.watch_compiled_backward(call, label, node)
-    shared_results.mark_compiled_copies(call.communicator, call.plan.name, node)
 
 
 # ---- backward ------------------------------------------------------------------------------------
@@ -152,17 +150,10 @@ def at_join(communicator: Communicator, loss: Tensor) -> Tensor:
 
 
 def in_grad(
-    communicators: Sequence[Communicator],
-    outputs: Sequence[Tensor],
-    inputs: Sequence[Tensor],
-    *,
-    same_loss: bool | None,
-    create_graph: bool,
-) -> int:
-    """Run at the start of ``exchange.grad``, and return the number to divide its gradients by."""
-    return shared_results.count_copies(
-        communicators, outputs, inputs, same_loss=same_loss, create_graph=create_graph
-    )
+    where: Communicator, counts: set[int | None], *, same_loss: bool | None, create_graph: bool
+) -> None:
+    """Run when ``exchange.grad`` has counted the ranks that share its outputs, for each input."""
+    shared_results.check_counts(where, counts, same_loss=same_loss, create_graph=create_graph)
 
 
 def after_gradients(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -16,6 +17,7 @@ from torch.utils.checkpoint import checkpoint
 
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Adapter, Exchange, Mesh, Ring, functional
+from collectives._engine import guards
 from collectives.errors import ArgumentError
 from collectives.nn import global_mean
 from collectives.testing import simulate
@@ -81,6 +83,22 @@ def test_same_loss_counts_a_total_once(name: str, size: int) -> None:
         return derivatives(Exchange(Ring, adapter), TOTALS[name], same_loss=True)
 
     check_derivatives(simulate(size, program))
+
+
+@pytest.mark.parametrize("name", TOTALS)
+def test_same_loss_does_not_depend_on_the_guards(
+    name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for point, function in inspect.getmembers(guards, inspect.isfunction):
+        if function.__module__ == guards.__name__:
+            monkeypatch.setattr(guards, point, lambda *_, **__: None)
+    monkeypatch.setattr(guards, "at_join", lambda _, loss: loss)
+
+    def program(adapter: Adapter, same_loss: bool | None) -> Any:
+        return derivatives(Exchange(Ring, adapter), TOTALS[name], same_loss=same_loss)
+
+    simulate(3, partial(program, same_loss=None))  # With the guards, this would raise an error.
+    check_derivatives(simulate(3, partial(program, same_loss=True)))
 
 
 @pytest.mark.parametrize("name", sorted(TOTALS.keys() - {"functional"}))
