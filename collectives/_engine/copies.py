@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections import defaultdict, deque
 from collections.abc import Iterator, Sequence
 from typing import Any
-from weakref import WeakSet
+from weakref import WeakValueDictionary
 
 from torch import Tensor
 from torch.autograd.graph import get_gradient_edge
@@ -34,7 +34,8 @@ _COPIES = "collectives.copies"
 _SPLIT = "collectives.split"
 _COMPILED = "collectives.compiled_copies"
 # The markers that a search could still find. Without this, every search would cover the model.
-_live_markers: WeakSet[_Marker] = WeakSet()
+# Equal markers are shared, so this doesn't grow with the number of results that a program keeps.
+_live_markers: WeakValueDictionary[object, _Marker] = WeakValueDictionary()
 
 
 class _Marker:
@@ -44,6 +45,11 @@ class _Marker:
         self.is_gather = name == "all_gather"
         self._communicator = communicator
         self._ranks = ranks
+
+    def register(self) -> _Marker:
+        """Return the live marker that's equal to this one, adding this one if there's none."""
+        key = (self._communicator, self.is_gather, tuple(self._ranks))
+        return _live_markers.setdefault(key, self)
 
     def global_ranks(self) -> frozenset[int]:
         """Return the global ranks that took part in the collective."""
@@ -72,9 +78,7 @@ def mark_results(
     marker = _Marker(communicator, name, ranks)
     for x in results:
         if x is not None and x.grad_fn is not None:
-            x.grad_fn.metadata[key] = marker
-    if key == _COPIES:
-        _live_markers.add(marker)
+            x.grad_fn.metadata[key] = marker.register() if key == _COPIES else marker
 
 
 def mark_split(
@@ -93,8 +97,7 @@ def mark_counted_once(communicator: Communicator, result: Tensor) -> None:
 def mark_compiled_copies(communicator: Communicator, name: str, node: Any) -> None:
     """Record that a compiled graph, whose inside we can't see, has the operation ``name``."""
     if name in COPYING_COLLECTIVES:
-        marker = node.metadata[_COMPILED] = _Marker(communicator, name, ())
-        _live_markers.add(marker)
+        node.metadata[_COMPILED] = _Marker(communicator, name, ()).register()
 
 
 def count_holders(
@@ -105,7 +108,7 @@ def count_holders(
     The number is 0 if the input bypasses the collectives, and ``None`` if we can't tell. With
     ``same_loss``, an input that bypasses them must be a copy itself, so that path is ignored.
     """
-    groups = {marker.global_ranks() for marker in _live_markers}
+    groups = {marker.global_ranks() for marker in _live_markers.values()}
     if not inputs or not (same_loss or any(len(ranks) != 1 for ranks in groups)):
         return set()
     wanted = {get_gradient_edge(x).node for x in inputs}

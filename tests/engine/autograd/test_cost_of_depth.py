@@ -57,6 +57,19 @@ def test_calls_do_not_grow_with_the_depth(finish: Callable[..., object]) -> None
     assert count_with(30) == count_with(3)
 
 
+@pytest.mark.ranks(2, timeout=60)
+def test_calls_do_not_grow_with_the_totals_that_are_kept() -> None:
+    ring = Exchange(Ring, RawDDPAdapter())
+    energies = []
+
+    def step() -> None:
+        x = torch.ones(2, requires_grad=True)
+        energies.append(ring.all_reduce(x.square().sum()))
+        assert ring.grad(energies[-1], x, same_loss=True)[0].tolist() == [2, 2]
+
+    assert python_calls.count(step) == python_calls.count(step)
+
+
 class Root(torch.autograd.Function):
     """A square root whose backward turns the zeros that autograd fills in into NaN."""
 
