@@ -23,9 +23,11 @@ from .selection import Selection
 # A relative tolerance, since different kinds of devices may round an optimizer step differently.
 _TOLERANCE = 1e-5
 _UPDATE_HINT = "If only some ranks update them (e.g. a moving average), do that on every rank."
-_CLIPPING_HINT = (
-    "If you clip with PyTorch's clip_grad_norm_, which only sees one rank's shard, replace it with"
-    " gradient_clip_val=, clip_gradients() or rank_local_parameters.clip_grad_norm_."
+_STEP_HINT = (
+    "If you set the learning rate from a rank's own loss, set it from"
+    " exchange.all_reduce(loss.detach(), 'mean'), and if you clip with PyTorch's clip_grad_norm_,"
+    " which only sees one rank's shard, replace it with gradient_clip_val=, clip_gradients() or"
+    " rank_local_parameters.clip_grad_norm_."
     f" {see_docs('errors.md#drifting-parameters')}"
 )
 
@@ -79,7 +81,7 @@ def check_drift(selection: Selection, exchange: Exchange, note: str = "") -> Non
             exchange,
             "rank_local",
             f"the shared parameters differ across ranks ({abbreviate(drifted)}){note}",
-            copy_hint if trained.isdisjoint(drifted) else _CLIPPING_HINT,
+            copy_hint if trained.isdisjoint(drifted) else _STEP_HINT,
             kind=ExchangeMismatch,
         )
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import re
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import pytest
@@ -107,6 +108,57 @@ def test_two_passes_through_one_gather(fix: str, rank: int) -> None:
     losses = reference(SAMPLES, torch.clone)
     (losses.sin().sum() + losses.square().sum()).backward()
     assert_close(gradients(ddp), gradients(reference))
+
+
+# ---- drifting parameters -------------------------------------------------------------------------
+
+
+class Experts(nn.Module):
+    """A shared trunk, followed by one of the given experts."""
+
+    def __init__(self, ranks: Sequence[int]) -> None:
+        super().__init__()
+        torch.manual_seed(0)
+        self.trunk = nn.Linear(4, 2).double()
+        self.experts = nn.Parameter(torch.tensor(ranks).double() + 1)
+
+    def forward(self, x: Tensor) -> Tensor:
+        features: Tensor = self.trunk(x).unflatten(0, (len(self.experts), -1))
+        return (self.experts[:, None, None] * features).sin().square().mean()
+
+
+def train_with_adaptive_rate(
+    model: nn.Module, x: Tensor, loss_for_rate: Callable[[Tensor], Tensor]
+) -> None:
+    optimizer = torch.optim.SGD(model.parameters())
+    for _ in range(3):
+        optimizer.zero_grad()
+        loss = model(x)
+        loss.backward()
+        optimizer.param_groups[0]["lr"] = 0.1 * loss_for_rate(loss.detach()).item()
+        optimizer.step()
+
+
+@pytest.mark.slow
+@pytest.mark.ranks(3, timeout=60)
+def test_learning_rate_follows_the_mean_loss(rank: int) -> None:
+    def train(loss_for_rate: Callable[[Tensor], Tensor]) -> Experts:
+        model = Experts([rank])
+        rank_local(model, ring, "experts", samples="split")
+        ddp = DistributedDataParallel(model)
+        train_with_adaptive_rate(ddp, SAMPLES.chunk(3)[rank], loss_for_rate)
+        return model
+
+    ring = Exchange(Ring, RawDDPAdapter())
+    words = "own loss, set it from exchange.all_reduce(loss.detach(), 'mean')"
+    with pytest.raises(ExchangeMismatch, match=re.escape(words)):
+        train(lambda loss: loss)
+    model = train(lambda loss: ring.all_reduce(loss, "mean"))
+
+    reference = Experts(range(3))
+    train_with_adaptive_rate(reference, SAMPLES, lambda loss: loss)
+    assert_close(model.trunk.weight, reference.trunk.weight)
+    assert_close(model.experts[0], reference.experts[rank])
 
 
 # ---- samplers ------------------------------------------------------------------------------------

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import gc
 import pickle
 from functools import partial
 
@@ -16,7 +17,14 @@ from torch.utils.data import DataLoader, DistributedSampler
 from adapters.fabric import FabricAdapter
 from adapters.lightning import LightningAdapter
 from adapters.raw_ddp import RawDDPAdapter
-from collectives import Exchange, Mesh, distributed_sampler, functional, global_batch_sampler
+from collectives import (
+    Exchange,
+    Mesh,
+    SeededDataset,
+    distributed_sampler,
+    functional,
+    global_batch_sampler,
+)
 from collectives.errors import ArgumentError, ExchangeMismatch
 from collectives.nn import ClipLoss, SigLipLoss, ring_attention, scan_states
 from collectives.testing import simulate
@@ -242,6 +250,73 @@ def test_fabrics_default_sampler(name):
         check_layer(name, next(iter(loader)), line)
     loader = fabric.setup_dataloaders(replicated(line))  # The old loader no longer counts.
     check_layer(name, next(iter(loader)), line)
+
+
+def hints_first_sentence(loader, line):
+    with pytest.raises(ExchangeMismatch, match=DIFFERENT) as caught:
+        halo(next(iter(loader)), line)
+    hint = str(caught.value).partition("). ")[2]
+    assert len(hint.split()) <= 60
+    return hint.partition(". ")[0]
+
+
+def halos_of_epoch(loader, line):
+    gc.collect()  # The error's traceback keeps the wrong loader alive, so it would still count.
+    return torch.cat([line.all_gather(halo(tile, line), dim=1) for tile in loader])
+
+
+@pytest.mark.slow
+@pytest.mark.ranks(3, timeout=60)
+@pytest.mark.parametrize("shuffle", [False, True])
+def test_hint_for_a_dataset_of_tiles_on_each_rank(shuffle, rank):
+    def loader(dataset):
+        return DataLoader(dataset, 3, shuffle, generator=torch.Generator().manual_seed(0))
+
+    fabric = make_runtime("Fabric")
+    line = Exchange(LINE, FabricAdapter(fabric))
+    fabric.launch()
+    torch.manual_seed(rank)
+    tiles = SAMPLES.chunk(3, dim=1)[rank]
+    hint = hints_first_sentence(fabric.setup_dataloaders(DataLoader(tiles, 3, shuffle)), line)
+    assert "its own dataset of pieces, keep their order the same (use_distributed_sampler=F" in hint
+    assert "check_samples" not in hint
+
+    fixed = fabric.setup_dataloaders(loader(tiles), use_distributed_sampler=False)
+    single_process = loader(SAMPLES)
+    for _ in range(2):
+        expected = LAYERS["halo_exchange"][1](torch.cat(list(single_process)))
+        torch.testing.assert_close(halos_of_epoch(fixed, line), expected)
+
+
+class RandomFlips:
+    def __len__(self):
+        return 4 * len(SAMPLES)
+
+    def __getitem__(self, index):
+        sample = SAMPLES[index % len(SAMPLES)]
+        return sample.flip(0) if torch.rand(()) < 0.5 else sample
+
+
+@pytest.mark.slow
+@pytest.mark.ranks(3, timeout=60)
+def test_hint_for_random_flips_that_are_seeded_by_rank(rank):
+    def loader(line):
+        sampler = global_batch_sampler(
+            RandomFlips(), line, batch_size=3, shuffle=False, replicate="x"
+        )
+        return DataLoader(SeededDataset(RandomFlips()), batch_sampler=sampler)
+
+    (batches,) = simulate(1, lambda adapter: list(loader(Exchange(LINE, adapter))))
+    fabric = make_runtime("Fabric")
+    line = Exchange(LINE, FabricAdapter(fabric))
+    fabric.launch()
+    torch.manual_seed(rank)
+    hint = hints_first_sentence(fabric.setup_dataloaders(DataLoader(RandomFlips(), 3)), line)
+    assert "load them with DataLoader(SeededDataset(dataset), batch_sampler=global_batch_s" in hint
+
+    tiles = (batch.chunk(3, dim=1)[rank] for batch in fabric.setup_dataloaders(loader(line)))
+    expected = LAYERS["halo_exchange"][1](torch.cat(batches))
+    torch.testing.assert_close(halos_of_epoch(tiles, line), expected)
 
 
 @pytest.mark.parametrize("name", LAYERS)

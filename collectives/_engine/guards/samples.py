@@ -21,6 +21,18 @@ from ...errors import ExchangeMismatch
 from ...topology._group import Group
 from ..endpoint import Endpoint, find_endpoint
 
+# Both fixes do more than silence this check. With just the right sampler, ranks could augment a
+# sample differently, and with just check_samples = False, they'd join pieces of different samples.
+_HINT = (
+    "If you split entire samples, load them with DataLoader(SeededDataset(dataset),"
+    " batch_sampler=global_batch_sampler(dataset, exchange, batch_size=..., shuffle=...,"
+    " replicate=...)), giving a single process's batch size and every axis that splits them; if"
+    " each rank has its own dataset of pieces, keep their order the same"
+    " (use_distributed_sampler=False, and an equally seeded generator= to shuffle)."
+    " For an unrelated loader, set exchange.check_samples = False."
+    f" {see_docs('errors.md#different-samples')}"
+)
+
 
 @assume_constant_result
 def check_same_samples(handle: str, operation: str, *axes: Axis) -> None:
@@ -47,11 +59,7 @@ def check_same_samples(handle: str, operation: str, *axes: Axis) -> None:
                     operation,
                     f"a {type(sampler).__name__} may give different samples to the ranks along"
                     f" {group.axis_name!r}",
-                    "If the dataset's items are entire samples that you split, pass"
-                    " sampler=distributed_sampler(dataset, exchange, replicate=...) to every"
-                    " DataLoader, listing each axis that splits them; if they're already one"
-                    " rank's pieces, or this call doesn't use them, set"
-                    f" exchange.check_samples = False. {see_docs('errors.md#different-samples')}",
+                    _HINT,
                     kind=ExchangeMismatch,
                 )
 

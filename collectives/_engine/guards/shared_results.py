@@ -67,11 +67,11 @@ class _Watch:
         if count > 1:
             reasons = _reasons_not_to_divide(create_graph=torch.is_grad_enabled())
             hint = (
-                "Use exchange.grad or, if a library makes this call, give it a separate function"
-                " (don't train on it) that uses functional's collectives with these ranks' group=:"
-                " if they share the input, start it with x = functional.all_reduce(x, 'mean');"
-                " if they don't, return functional.all_reduce(output, 'mean', same_loss=True),"
-                f" or just the output if {reasons}."
+                "Use exchange.grad, or give your library a separate function (not for training)"
+                " using functional's collectives with these ranks' group=: for a shared input,"
+                " start with x = functional.all_reduce(x, 'mean'); otherwise, return"
+                " functional.all_reduce(output, 'mean', same_loss=True),"
+                f" or just output if {reasons}."
             )
             raise _ambiguity_error(self._communicator, "torch.autograd.grad", count, hint)
 
@@ -105,10 +105,11 @@ def check_counts(
 def _reasons_not_to_divide(*, create_graph: bool) -> str:
     """Describe the programs whose gradient is already right. Hints must name them first."""
     # With create_graph=True, a loss on the gradient may reach DDP, but that doesn't fix its value.
-    into_ddp = "" if create_graph else ", backpropagating it into DDP"
+    into_ddp = "" if create_graph else " or backpropagate it into DDP"
+    # Ask for the output's value, since dividing it by the size may compute a mean or offset copies.
     return (
-        "their outputs differ or you already compensate by averaging this gradient"
-        f"{into_ddp} or dividing by the size"
+        "their outputs differ or aren't the single-process value, or you later divide or average"
+        f" this gradient{into_ddp}"
     )
 
 

@@ -142,8 +142,9 @@ class _Watch:
         raise ExchangeError(
             "an input's gradient would be missing other ranks' contributions, because autograd"
             f" skipped {self._label or call.plan.operation} {at_rank(call.communicator)}. {start}"
-            " call backward on exchange.join(loss), without inputs= if a rank only receives, or"
-            " replace torch.autograd.grad with exchange.grad. If a library takes the gradient, join"
-            " the output you give it. For just the local gradient, compute it before the exchange"
-            f" or send x.detach(). {see_docs('errors.md#incomplete-gradient')}"
+            " replace torch.autograd.grad with exchange.grad, and backward(inputs=...) with"
+            " exchange.join(loss).backward(inputs=...) or, if a rank only receives, with"
+            " exchange.grad, adding its results (averaged, under DDP) to .grad. If a library takes"
+            " the gradient, join the output you give it. For just the local gradient, compute it"
+            f" before the exchange or send x.detach(). {see_docs('errors.md#incomplete-gradient')}"
         )

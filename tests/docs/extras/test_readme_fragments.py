@@ -9,8 +9,10 @@ import pytest
 import torch
 from torch import Tensor
 from torch.nn.functional import conv2d
+from torch.utils.data import DataLoader
 
-from collectives import Mesh, distributed_sampler
+from collectives import Adapter, Exchange, Mesh, Ring, SeededDataset, global_batch_sampler
+from collectives.testing import simulate
 from tests.support.docs import ROOT, script
 from tests.support.lightning_runners import make_runtime
 
@@ -59,26 +61,40 @@ def test_convolution_of_tiles(rank: int) -> None:
     def tile_of(full: Tensor) -> Tensor:
         return full.chunk(2, dim=-2)[rank // 2].chunk(2, dim=-1)[rank % 2]
 
-    in_constructor, in_loader, in_step = HALO.split("\n", 2)
-    namespace = make_namespace(Mesh=Mesh, distributed_sampler=distributed_sampler)
+    class Images:
+        def __len__(self) -> int:
+            return 8
+
+        def __getitem__(self, _: int) -> Tensor:
+            return torch.randn(7, 6, 8, dtype=torch.float64)  # Like a random augmentation.
+
+    def load_in_single_process(adapter: Adapter) -> list[Tensor]:
+        images = namespace["images"]
+        sampler = global_batch_sampler(images, Exchange(Ring, adapter), batch_size=8, replicate=())
+        return list(DataLoader(SeededDataset(images), batch_sampler=sampler))
+
+    in_constructor, make_sampler, make_loader, in_step = HALO.split("\n", 3)
+    imports = (DataLoader, Mesh, SeededDataset, global_batch_sampler)
+    namespace = make_namespace(images=Images(), **{x.__name__: x for x in imports})
     exec(in_constructor, namespace)
     model = namespace["self"]
-    samples = torch.randn(7, 6, 8, dtype=torch.float64)
     kernel = torch.randn(2, 4, 3, 3, dtype=torch.float64)
     weight = model.encoder.weight
-    output = conv2d(model.encoder(samples).movedim(-1, 0), kernel, padding=1)
+    torch.manual_seed(rank)
+
+    ((batch,),) = simulate(1, load_in_single_process)
+    output = conv2d(model.encoder(batch).movedim(-1, 1), kernel, padding=1)
     (expected,) = torch.autograd.grad(output.square().sum() / 4, weight)  # DDP averages.
 
     def training_step(batch: Tensor) -> Any:
-        namespace.update(tile=tile_of(model.encoder(batch).movedim(-1, 0)), kernel_3x3=kernel)
+        namespace.update(tile=tile_of(model.encoder(batch).movedim(-1, 1)), kernel_3x3=kernel)
         exec(in_step, namespace)
         torch.testing.assert_close(namespace["output"], tile_of(output))
         return namespace["output"].square().sum()
 
     def train_dataloader() -> Any:
-        images = namespace["images"] = [samples, samples]
-        exec(in_loader, namespace)
-        return torch.utils.data.DataLoader(images, batch_size=None, sampler=namespace["sampler"])
+        exec(f"{make_sampler}\n{make_loader}", namespace)
+        return namespace["loader"]
 
     model.training_step = training_step
     model.train_dataloader = train_dataloader

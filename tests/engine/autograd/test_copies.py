@@ -256,7 +256,7 @@ def test_hint_keeps_maml_right() -> None:
     def grad(loss: Tensor, fast: Tensor, **options: Any) -> Any:
         return ring.all_reduce(ring.grad(loss, fast, create_graph=True, **options)[0], "mean")
 
-    with pytest.raises(ArgumentError, match=r"same_loss=False if [^;]* averaging this gradient"):
+    with pytest.raises(ArgumentError, match=r"same_loss=False if [^;]* average this gradient"):
         model.module(x, mean, grad)
     ring.mark_step()
     ring.join(model(x, mean, partial(grad, same_loss=False))).backward()

@@ -141,7 +141,9 @@ def test_total_raises_and_the_hint_counts_it_once(library, name):
         return library(fix(partial(loss, ring)), own_samples(ring))
 
     loss, reference = LOSSES[name]
-    words = r"library.*group=.*don't, return functional.all_reduce\(output, 'mean', same_loss=True"
+    words = (
+        r"library.*group=.*otherwise, return functional.all_reduce\(output, 'mean', same_loss=True"
+    )
     with pytest.raises(ArgumentError, match=words):
         simulate(3, program, lambda function: function)
     assert_close(torch.cat(simulate(3, program, once)), library(reference, SAMPLES))
@@ -237,7 +239,7 @@ def test_input_that_the_ranks_share(library):
 
         return library(loss, SAMPLES[0])
 
-    with pytest.raises(ArgumentError, match=r"share the input.* x = functional"):
+    with pytest.raises(ArgumentError, match=r"shared input.* x = functional"):
         simulate(3, program, False)
     expected = library(lambda weight: (SAMPLES @ weight).sin().mean().exp(), SAMPLES[0])
     assert_close(simulate(3, program, True), [expected] * 3)
@@ -250,7 +252,7 @@ def test_outputs_that_differ(library):
         api = functional if follows_hint else ring
         return library(lambda x: expert(ring.rank, api.all_gather(2 * x)).sum(), own_samples(ring))
 
-    with pytest.raises(ArgumentError, match="or just the output if their outputs differ"):
+    with pytest.raises(ArgumentError, match="or just output if their outputs differ"):
         simulate(3, program, False)
     expected = library(lambda x: full_mixture(x).sum(), SAMPLES)
     assert_close(torch.cat(simulate(3, program, True)), expected)

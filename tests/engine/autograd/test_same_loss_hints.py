@@ -53,7 +53,7 @@ def test_gradient_caching_by_hand():
     with torch.no_grad():
         cached = model(own_samples(ring))
     loss = loss_of(ring.all_gather(cached.requires_grad_()))
-    (gradient,) = hurried_grad(ring, "backpropagating it into DDP", loss, cached)
+    (gradient,) = hurried_grad(ring, "backpropagate it into DDP", loss, cached)
     model(own_samples(ring)).backward(gradient)
 
     reference = linear()
@@ -66,7 +66,30 @@ def test_total_that_is_divided_by_the_size():
         ring = Exchange(Ring, adapter)
         x = own_samples(ring).requires_grad_()
         energy = ring.all_reduce(x.pow(3).sum()) / ring.size
-        return hurried_grad(ring, "dividing by the size", energy, x)[0]
+        return hurried_grad(ring, "aren't the single-process value", energy, x)[0]
+
+    assert_close(torch.cat(simulate(3, program)), 3 * SAMPLES**2)
+
+
+def test_mean_that_is_divided_by_the_size():
+    """This makes the same calls as the total above, but its output is the single process's."""
+
+    def program(adapter):
+        ring = Exchange(Ring, adapter)
+        x = SAMPLES[:6].chunk(3)[ring.rank].clone().requires_grad_()
+        loss = ring.all_reduce(x.pow(3).mean()) / ring.size
+        assert_close(loss, SAMPLES[:6].pow(3).mean())
+        return hurried_grad(ring, "the size", loss, x)[0]
+
+    assert_close(torch.cat(simulate(3, program)), 3 * SAMPLES[:6] ** 2 / 12)
+
+
+def test_gradient_that_is_divided_by_the_size():
+    def program(adapter):
+        ring = Exchange(Ring, adapter)
+        x = own_samples(ring).requires_grad_()
+        energy = ring.all_reduce(x.pow(3).sum())
+        return hurried_grad(ring, "you later divide", energy, x)[0] / ring.size
 
     assert_close(torch.cat(simulate(3, program)), 3 * SAMPLES**2)
 
@@ -84,7 +107,7 @@ def test_maml_that_averages_its_inner_gradient():
             return mean((fast * x - 1).square().sum(1))
 
     def grad(loss, fast):
-        (share,) = hurried_grad(ring, "averaging this gradient", loss, fast, create_graph=True)
+        (share,) = hurried_grad(ring, "average this gradient", loss, fast, create_graph=True)
         return ring.all_reduce(share, "mean")
 
     ring = Exchange(Ring, RawDDPAdapter())

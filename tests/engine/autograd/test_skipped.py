@@ -275,7 +275,8 @@ def test_backward_with_inputs_is_told_to_join() -> None:
         model = scale()
         loss_after_gather(ring, model(SAMPLES)).backward(inputs=[*model.parameters()])
 
-    with pytest.raises(ExchangeError, match=r"\. On all ranks, call backward on exchange.join"):
+    words = r"\. On all ranks, .* backward\(inputs=...\) with exchange.join"
+    with pytest.raises(ExchangeError, match=words):
         simulate(3, program)
 
 
@@ -292,20 +293,53 @@ def test_joined_backward_with_inputs_is_averaged_by_ddp(rank: int) -> None:
         assert_close(model.module.weight.grad, reference.weight.grad)
 
 
-def test_pipeline_drops_inputs_because_a_rank_only_receives() -> None:
+class Gan(nn.Module):
+    """Rank 0 runs the generator, and rank 1 runs the critic on its fakes."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.generator, self.critic = scale(), scale()
+
+    def forward(self, ring: Exchange) -> Tensor:
+        fakes = self.generator(SAMPLES) if ring.rank == 0 else torch.zeros_like(SAMPLES)
+        received = ring.permute(fakes, [(0, 1)])
+        loss: Tensor = fakes.square() if ring.rank == 0 else self.critic(received).sin()
+        return loss.sum()
+
+
+def expected_generator_gradient() -> Tensor:
+    gan = Gan()
+    fakes = gan.generator(SAMPLES)
+    loss = fakes.square().sum() + gan.critic(fakes).sin().sum()
+    return torch.autograd.grad(loss, [*gan.generator.parameters()])[0]
+
+
+def test_generators_loss_does_not_train_the_critic_on_the_next_rank() -> None:
     def program(adapter: Adapter, follows_hint: bool) -> Any:
         ring = Exchange(Ring, adapter)
-        weight = nn.Parameter(torch.tensor([2.0]))
-        loss, _ = stage_loss(ring, ring.rank, weight)
+        gan = Gan()
+        (weight,) = gan.generator.parameters()
         if follows_hint:
-            ring.join(loss).backward()
+            (weight.grad,) = ring.grad(gan(ring), [weight])
         else:
-            loss.backward(inputs=[weight])
-        return weight.grad
+            gan(ring).backward(inputs=[weight])
+        return [x.grad for x in gan.parameters()]
 
-    with pytest.raises(ExchangeError, match="without inputs= if a rank only receives"):
+    with pytest.raises(ExchangeError, match=r"if a rank only receives, with exchange.grad, adding"):
         simulate(2, program, False)
-    assert simulate(2, program, True) == [2 * 2 + 3 * 2, 6]
+    assert_close(simulate(2, program, True), [[expected_generator_gradient(), None], [None, None]])
+
+
+@pytest.mark.ranks(3, timeout=60)
+def test_generators_gradient_is_averaged_by_hand_under_ddp() -> None:
+    ring = Exchange(Ring, RawDDPAdapter())
+    gan = DistributedDataParallel(Gan())
+    weight = gan.module.generator.weight
+    for _ in range(2):  # DDP only reports an unfinished reduction in the next step.
+        (share,) = ring.grad(gan(ring), [weight])
+        weight.grad = ring.all_reduce(torch.zeros_like(weight) if share is None else share, "mean")
+        assert_close(weight.grad, expected_generator_gradient() / 3)
+        assert gan.module.critic.weight.grad is None
 
 
 def test_library_gets_a_joined_output() -> None:

@@ -44,7 +44,7 @@ ZEROS = "A gradient is zero instead of `None`"  # See _may_have_zeros.
 SILENT = (SKIPPED, OTHER_PASS, NOT_RECOMPUTED, ZEROS)
 
 _NO_TRAINED_OUTPUT = "none of output has requires_grad=True"  # From a reentrant checkpoint.
-_SKIPPED_SEND = "Send it through an Exchange and call backward on exchange.join(loss)"
+_SKIPPED_SEND = "Send it through an Exchange and replace torch.autograd.grad"
 _LAG_SECONDS = 0.005  # Correct code passes with any lag, but a longer one exposes more bugs.
 _THRESHOLDS = {
     "direct": {},
