@@ -76,9 +76,9 @@ def mark_results(
     """Mark the ``results`` of a collective over ``ranks`` as copies or as a split, by its name."""
     key = _COPIES if name in COPYING_COLLECTIVES else _SPLIT
     marker = _Marker(communicator, name, ranks)
-    for x in results:
-        if x is not None and x.grad_fn is not None:
-            x.grad_fn.metadata[key] = marker.register() if key == _COPIES else marker
+    nodes: set[Any] = {x.grad_fn for x in results if x is not None}
+    for node in nodes - {None}:
+        node.metadata[key] = marker.register() if key == _COPIES else marker
 
 
 def mark_split(
