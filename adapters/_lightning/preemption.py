@@ -18,7 +18,8 @@ from typing import Any, override
 from torch import distributed as dist
 
 from collectives._utils.patching import patch_method, restore_method
-from collectives.errors import ExchangeError
+from collectives._utils.reporting import see_docs
+from collectives.errors import CheckpointError, ExchangeError
 
 from . import internals
 from .bases import Callback
@@ -26,6 +27,7 @@ from .callback import install_callback
 from .signals import DeferredSignals, block_requeue_signal
 from .trainer_state import is_plain_ddp, make_world
 from .type_hints import EpochLoop, FitLoop, Strategy, Trainer
+from .weight_watch import WeightWatch
 
 
 class Preemption(Callback):
@@ -50,6 +52,11 @@ class Preemption(Callback):
     batches. A streaming dataset may run out early on one rank, which would then be blocked in one
     of Lightning's collectives.
 
+    If validation changes the weights, as ``WeightAveraging`` and schedule-free optimizers do, a
+    signal waits until validation has finished and restored them. If an exception ends such a
+    validation, saving a checkpoint raises :class:`~collectives.errors.CheckpointError`. To detect
+    the change, the callback computes checksums of the weights before each validation.
+
     As in plain Lightning, a run that's stopped by SIGTERM exits with code 0. Unless you use
     :func:`~collectives.global_batch_sampler`, a loader without ``state_dict`` starts from the
     beginning when you resume, and accumulated gradients are lost.
@@ -70,15 +77,17 @@ class Preemption(Callback):
     """
 
     signals: DeferredSignals | None = None
+    weights: WeightWatch | None = None  # Only set during validation, or if it didn't finish.
     _blocked: Collection[int] = ()
 
     def __getstate__(self) -> dict[str, Any]:
-        """Exclude the handlers, which are only valid in this process."""
-        return {**self.__dict__, "signals": None}
+        """Exclude the handlers and checksums, which are only valid in this process."""
+        return {**self.__dict__, "signals": None, "weights": None}
 
     @override
     def setup(self, trainer: Any, *_: Any, **__: Any) -> None:
         """Wrap Lightning's methods and block the requeue signal, if this is a ``fit``."""
+        self.weights = None
         if trainer.state.fn == "fit" and (trainer.world_size == 1 or make_world(trainer)):
             # If this rank raises an exception, the adapter's callback notifies any ranks that are
             # waiting for it at a sync point.
@@ -88,6 +97,16 @@ class Preemption(Callback):
             # Block it now, since configure_optimizers may call estimated_stepping_batches, which
             # starts the DataLoader workers.
             self._blocked = block_requeue_signal(trainer)
+
+    @override
+    def on_sanity_check_start(self, trainer: Any, *_: Any, **__: Any) -> None:
+        """Watch the weights, since the sanity check runs the same hooks as validation."""
+        self.weights = WeightWatch(trainer.lightning_module)
+
+    @override
+    def on_sanity_check_end(self, *_: Any, **__: Any) -> None:
+        """Stop watching the weights."""
+        self.weights = None
 
     @override
     def on_train_start(self, *_: Any, **__: Any) -> None:
@@ -104,8 +123,22 @@ class Preemption(Callback):
     @override
     def on_validation_batch_start(self, trainer: Any, *_: Any, **__: Any) -> None:
         """Synchronize the ranks between validation batches."""
-        if self.signals is not None and not trainer.sanity_checking:
-            self.signals.start_validation_batch()
+        if self.signals is not None and self.weights is not None and not trainer.sanity_checking:
+            self.signals.start_validation_batch(self.weights)
+
+    @override
+    def on_save_checkpoint(self, trainer: Any, *_: Any, **__: Any) -> None:
+        """Raise an error if an exception kept validation from restoring the weights.
+
+        SIGTERM can cause such an exception, by killing the validation loader's workers.
+        """
+        if trainer.interrupted and self.weights is not None and self.weights.has_changed():
+            raise CheckpointError(
+                f"Preemption: rank {trainer.global_rank} cannot save a checkpoint, because"
+                " validation changed the weights and an exception stopped it before it could"
+                " restore them. Resume from an earlier checkpoint. "
+                + see_docs("howto/preemption.md#weights-that-change-during-validation")
+            )
 
     @override
     def on_train_end(self, *_: Any, **__: Any) -> None:
@@ -168,12 +201,16 @@ def _take_over_handlers(connector: Any, register: Callable[[], None]) -> None:
 
 def _end_batch(loop: EpochLoop, validate: Callable[[object], None], data_fetcher: object) -> None:
     """Synchronize the ranks before and after any validation that follows a training batch."""
-    signals = _find_callback(loop.trainer).signals
-    if signals is not None:
-        signals.before_validation(loop)
+    callback = _find_callback(loop.trainer)
+    if callback.signals is None:
+        validate(data_fetcher)
+        return
+    callback.signals.before_validation(loop)
+    if internals.validates_now(loop):
+        callback.weights = WeightWatch(loop.trainer.lightning_module)
     validate(data_fetcher)
-    if signals is not None:
-        signals.after_validation(loop)
+    callback.weights = None
+    callback.signals.after_validation(loop)
 
 
 def _end_epoch(loop: FitLoop, run_hooks: Callable[[], None]) -> None:
