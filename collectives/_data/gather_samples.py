@@ -464,7 +464,7 @@ def _compare_duplicates(
     comparing_ranks = selection.duplicate_ranks
     if dst is not None:
         comparing_ranks = np.full_like(comparing_ranks, dst)
-        duplicates = _gather(duplicates, exchange, dst)
+        duplicates = _gather(duplicates, exchange, dst, counts=None)
     indices = np.flatnonzero(comparing_ranks == exchange.rank)
     first_rows = _take(result, selection.positions[indices])
     matches = match_rows(duplicates, first_rows, low_precision=False)
@@ -526,16 +526,17 @@ def _take(column: Column, rows: Vector) -> Column:
     return column[index]
 
 
-def _gather(
-    rows: Column, exchange: Exchange, dst: int | None, counts: list[int] | None = None
-) -> Any:
-    """Concatenate the rows from all ranks. If ``dst`` is given, the other ranks get no rows.
-
-    The result has the same type as ``rows``. For a CPU tensor, passing each rank's row count saves
-    a round.
-    """
+def _gather(rows: Column, exchange: Exchange, dst: int | None, counts: list[int] | None) -> Column:
+    """Concatenate the rows from all ranks. If ``dst`` is given, the other ranks get no rows."""
     if isinstance(rows, list):
         return _gather_list(rows, exchange, dst)
+    return _gather_tensor(rows, exchange, dst, counts)
+
+
+def _gather_tensor(
+    rows: Tensor, exchange: Exchange, dst: int | None, counts: list[int] | None = None
+) -> Tensor:
+    """Concatenate a tensor's rows. Passing each rank's row count saves a round on the CPU."""
     if dst is None and not rows.is_cpu:
         return exchange.all_gather(rows)  # NCCL's all-gather avoids connecting every pair of ranks.
     if counts is None:
@@ -546,7 +547,7 @@ def _gather(
 def _gather_messages(message: bytes, exchange: Exchange, dst: int | None) -> list[bytes]:
     """Gather one message from each rank. We send it as a tensor to avoid any size limit."""
     payload = torch.frombuffer(bytearray(message), dtype=torch.uint8)
-    combined = _gather(payload, exchange, dst).numpy().tobytes()
+    combined = _gather_tensor(payload, exchange, dst).numpy().tobytes()
     messages = []
     start = 0
     while start < len(combined):
@@ -595,7 +596,7 @@ def _gather_packed(
         is_cpu, dtype_name = kind
         dtype = getattr(torch, dtype_name.removeprefix("torch."))
         empty = torch.empty(0, dtype=dtype, device="cpu" if is_cpu else exchange.device)
-        buffer = _gather(cat([empty, *local_tensors[kind]]), exchange, dst)
+        buffer = _gather_tensor(cat([empty, *local_tensors[kind]]), exchange, dst)
         pieces[kind] = iter(buffer.split_with_sizes(lengths[kind]))
     # Clone the views. Otherwise, saving a single record would save the entire buffer.
     return (next(pieces[kind]).view(shape).clone() for kind, shape in incoming)

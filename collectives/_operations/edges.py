@@ -139,13 +139,17 @@ def _plan_mesh(mesh: Cartesian, rank: int, operation: str) -> _WeightedPlan:
     receives = []
     edge_weights = []
     for axis in range(len(mesh.shape)):
+        left, right = mesh._neighbors(rank, axis, 1)
+        # Use a separate channel per direction, because both neighbors may be the same rank.
+        leftward = 2 * axis
+        rightward = leftward + 1
+        sends.append(Transfer(left, channel=leftward))
+        sends.append(Transfer(right, channel=rightward))
+        receives.append(Transfer(left, channel=rightward))
+        receives.append(Transfer(right, channel=leftward))
         weight = mesh._edge_weight(axis)
-        for side, neighbor in enumerate(mesh._neighbors(rank, axis, 1)):
-            # Use a separate channel per direction, because both neighbors may be the same rank.
-            # The neighbor on one side reaches us by sending toward the other side.
-            sends.append(Transfer(neighbor, channel=2 * axis + side))
-            receives.append(Transfer(neighbor, channel=2 * axis + 1 - side))
-            edge_weights.append(0.0 if neighbor is None else weight)
+        edge_weights.append(0.0 if left is None else weight)
+        edge_weights.append(0.0 if right is None else weight)
 
     plan = Plan(operation, tuple(sends), tuple(receives))
     self_weight = 1 - math.fsum(edge_weights)

@@ -33,7 +33,7 @@ from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from datetime import timedelta
 from functools import partial
-from typing import Any, NamedTuple, override
+from typing import Any, NamedTuple, cast, override
 
 import torch
 import torch.distributed as dist
@@ -312,7 +312,8 @@ class PairwiseBackend:
         position = int(self._rank > peer)
         try:
             self._check_spare_files()
-            self._backends[peer] = new_gloo_backend(pair, position, 2, self._device, _GLOO_TIMEOUT)
+            backend = new_gloo_backend(pair, position, 2, self._device, _GLOO_TIMEOUT)
+            self._backends[peer] = cast("Backend", backend)
             self._on_connect(self, peer)
         except Exception as error:  # noqa: BLE001 - raised by connect()
             pair.error = error

@@ -548,10 +548,11 @@ def name_of_group(group: dist.ProcessGroup) -> str:
 
 @explain_missing_names()
 def default_store() -> Store:
-    """Return the default group's store.
-
-    We can't use the public ``get_group_store``, since a ProcessGroup subclass may not have its own.
-    """
+    """Return the default group's store."""
+    group = dist.group.WORLD
+    # A ProcessGroup subclass might not have its own store.
+    if type(group) is dist.ProcessGroup:
+        return group.get_group_store()
     return dist.distributed_c10d._get_default_store()
 
 
@@ -615,7 +616,9 @@ def abort_all_groups() -> None:
     dist.distributed_c10d._abort_process_group()
 
 
-def new_gloo_backend(store: Any, rank: int, size: int, device: object, timeout: timedelta) -> Any:
+def new_gloo_backend(
+    store: Any, rank: int, size: int, device: object, timeout: timedelta
+) -> object:
     """Create a gloo backend for sends and receives on the given network device.
 
     The public constructor always creates its own device and starts threads for collectives.
