@@ -55,7 +55,7 @@ class ArgumentError(CollectivesError, ValueError):
 
 
 class CheckpointError(CollectivesError, RuntimeError):
-    """A checkpoint with rank-local parameters couldn't be saved or doesn't match this run."""
+    """A checkpoint couldn't be saved or doesn't match this run."""
 
 
 class ExchangeError(CollectivesError, RuntimeError):

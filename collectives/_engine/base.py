@@ -27,9 +27,10 @@ class ExchangeBase(Generic[TopologyT_co]):
 
     Halo operations, ``ring_attention``, ``scan_states`` and ``parallel.from_local`` raise an error
     if a data loader's sampler may give these ranks different samples. Set this to ``False`` if
-    that's intended, e.g. because each of the dataset's items is one rank's tile, or the loader only
-    counts steps. That also turns off the checks for a resumed stream in ``even_steps``, and a
-    Trainer's checks for a hidden or rank-dependent order in ``global_batch_sampler``.
+    the call doesn't use the loader's samples, e.g. because the loader only counts steps. If each
+    rank has its own dataset of tiles, pass ``use_distributed_sampler=False`` instead. ``False``
+    also turns off the checks for a resumed stream in ``even_steps``, and those for a hidden or
+    rank-dependent order in ``global_batch_sampler``.
     """
 
     @property
