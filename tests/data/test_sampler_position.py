@@ -98,7 +98,15 @@ class Calls(RuleBasedStateMachine):
         self.has_fabric, self.num_workers = has_fabric, num_workers
         self.saved = []
 
-    @initialize()
+    @initialize(epoch=st.integers(0, 2), limit=st.sampled_from([None, 1, 2, 3]))
+    def save_an_earlier_run(self, epoch, limit):
+        """Otherwise, few sequences would be long enough to resume in the middle of an epoch."""
+        self.start_process()
+        self.set_epoch(epoch)
+        self.loop(limit)
+        self.save()
+        self.start_process()
+
     def start_process(self):
         fabric = Fabric(accelerator="cpu")
         adapter = FabricAdapter(fabric) if self.has_fabric else RawDDPAdapter(alone=True)
