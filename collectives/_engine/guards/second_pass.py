@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import gc
 from collections.abc import Sequence
+from functools import partial
 from typing import Any
 
 from torch import Tensor, nn
@@ -23,13 +24,15 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from ..._utils.autograd_graph import edges_without_tokens, walk
 from ..._utils.reporting import rank_error, see_docs
-from ..._utils.torch_internals import active_ddp, ignored_by_ddp, is_plain_backward
+from ..._utils.torch_internals import active_ddp, ignored_by_ddp, is_plain_backward, running_node
 from ...errors import ExchangeError
 from ..call import Call
+from ..order import TOKEN_SHAPE
 
 # The parameters that we've already found not to belong to DDP.
 _without_ddp = WeakIdKeyDictionary()
 _VISITED = "collectives.second_pass"
+_WATCHED = "collectives.second_pass.watched"
 
 
 def check_second_pass(
@@ -39,18 +42,41 @@ def check_second_pass(
     for gradient in gradients:
         if gradient is not None:
             if hasattr(node, "had_no_gradient"):
-                _reject_if_under_ddp(call, node)
+                _reject_if_under_ddp(call, [node])
             return
     if any(requires_grad) and is_plain_backward():
         node.had_no_gradient = True
 
 
-def _reject_if_under_ddp(call: Call, node: Any) -> None:
-    """Raise an error if DDP manages any of the parameters behind an exchange's autograd node."""
+def watch_compiled_graph(call: Call, node: Any) -> None:
+    """Like :func:`check_second_pass`, for the node that a compiled graph's exchanges share.
+
+    Call this after ``add_filter``, so that our hook sees ``None`` instead of an idle graph's zeros.
+    """
+    if _WATCHED not in node.metadata:
+        node.metadata[_WATCHED] = True
+        node.register_hook(partial(_check_compiled_graph, call))
+
+
+def _check_compiled_graph(call: Call, gradients: Sequence[Tensor | None], _: object) -> None:
+    node: Any = running_node()
+    receivers = [
+        parent
+        for gradient, (parent, _) in zip(gradients, node.next_functions, strict=True)
+        if gradient is not None and gradient.shape != TOKEN_SHAPE
+    ]
+    if receivers and hasattr(node, "had_no_gradient"):
+        _reject_if_under_ddp(call, receivers)
+    elif not receivers and is_plain_backward():
+        node.had_no_gradient = True
+
+
+def _reject_if_under_ddp(call: Call, nodes: Sequence[Any]) -> None:
+    """Raise an error if DDP manages any of the parameters behind these autograd nodes."""
     # Lightning runs manual_backward inside DDP's forward, and prepares DDP for each pass.
     if active_ddp() is not None or not is_plain_backward():
         return
-    leaves = [getattr(x, "variable", None) for x in walk([node], _edges_on_first_visit)]
+    leaves = [getattr(x, "variable", None) for x in walk(nodes, _edges_on_first_visit)]
     parameters = {x for x in leaves if isinstance(x, nn.Parameter) and x not in _without_ddp}
     if not parameters:
         return
