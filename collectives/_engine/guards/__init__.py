@@ -134,6 +134,7 @@ def before_compiled_call(endpoint: Endpoint, operation: str) -> None:
 def after_compiled_call(call: Call, label: Label, node: Any) -> None:
     """Run after a compiled graph's exchange in grad mode. ``node`` is the graph's autograd node."""
     skipped_backward.watch_compiled_backward(call, label, node)
+    second_pass.watch_compiled_graph(call, node)
 
 
 # ---- backward ------------------------------------------------------------------------------------
