@@ -67,6 +67,63 @@ def test_joining_a_compiled_generator_gives_the_average() -> None:
     assert generator.weight.grad == -3
 
 
+class TwoShifts(Generator):
+    """Only one of its two exchanges ever gets a gradient."""
+
+    def forward(self) -> Tensor:
+        _ = self.ring.shift(2 * self.weight)
+        fake = super().forward()
+        _ = self.ring.shift(3 * self.weight)
+        return fake
+
+
+def compile_generator(generator: Generator, backend: str) -> Any:
+    torch.compiler.reset()
+    return torch.compile(generator, backend=backend, fullgraph=True)
+
+
+@pytest.mark.slow
+@pytest.mark.ranks(2, timeout=200)
+@pytest.mark.parametrize("backend", ["eager", "aot_eager", "inductor"])
+def test_second_pass_through_a_compiled_generator_raises(backend: str) -> None:
+    ring = Exchange(Ring, RawDDPAdapter())
+    generator = Generator(ring)
+    ddp = DistributedDataParallel(compile_generator(generator, backend))
+    with pytest.raises(ExchangeError, match=r"DDP won't average.*exchange.join\(generator"):
+        gan_step(ring, ddp())
+    assert generator.weight.grad == 0
+
+
+@pytest.mark.slow
+@pytest.mark.ranks(2, timeout=200)
+@pytest.mark.parametrize("backend", ["eager", "aot_eager"])
+def test_healthy_programs_with_a_compiled_generator(rank: int, backend: str) -> None:
+    ring = Exchange(Ring, RawDDPAdapter())
+    generator, without_ddp = TwoShifts(ring), TwoShifts(ring)
+    ddp = DistributedDataParallel(compile_generator(generator, backend))
+
+    def take_gradient(module: Generator = generator) -> float:
+        gradient, module.weight.grad = module.weight.grad, None
+        assert gradient is not None
+        return gradient.item()
+
+    for _ in range(2):
+        ring.join(-2 * ddp().sum()).backward(retain_graph=True)
+        assert take_gradient() == -3
+        gan_step(ring, ring.join(ddp()))
+        assert take_gradient() == -3
+        with ddp.no_sync():
+            gan_step(ring, ddp())
+        assert take_gradient() == -2 * (1 + rank)
+        fake = ddp()
+        critic = torch.full((1,), 2.0, requires_grad=True)
+        ring.grad((critic * fake.detach()).sum(), critic, retain_graph=True)
+        ring.join(-(critic * fake).sum()).backward()
+        assert take_gradient() == -3
+    gan_step(ring, compile_generator(without_ddp, backend)())
+    assert take_gradient(without_ddp) == -2 * (1 + rank)
+
+
 @pytest.mark.ranks(2, timeout=60)
 def test_critic_that_exchanges_a_detached_sample(rank: int) -> None:
     ring = Exchange(Ring, RawDDPAdapter())
