@@ -20,6 +20,7 @@ from functools import lru_cache
 from pathlib import Path
 
 import torch
+import torch.utils.checkpoint
 
 from ..._utils.call_site import CallSite
 from ..._utils.reporting import RankAndSize, Ranked, rank_error
@@ -64,6 +65,8 @@ def _locate_discard(operation: str, is_traced: bool) -> str:  # noqa: FBT001
         return ""
     if not is_discarded(site) or is_barrier(site):
         return ""
+    if site.code and site.code.co_filename == torch.utils.checkpoint.__file__:
+        return ""  # A checkpoint only reruns its function for the tensors that it saves.
     if _BUILTIN_CONSUMER.search(" ".join(names_in_call(site))):
         return ""
     return str(site)
