@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
+from itertools import islice
 from typing import Any
 
 from torch import Tensor
 
+from .._utils.autograd_graph import walk
 from .._utils.reporting import Ranked, at_rank
 from .._utils.torch_internals import forward_ad_active, saved_tensors_freed
 from ..errors import ExchangeError
@@ -82,14 +84,30 @@ class GraphSearch:
         return None
 
 
+def count_intact(nodes: Sequence[Any]) -> int:
+    """Return how many of ``nodes`` come before the first one that leads to a freed node."""
+    visited = set()
+
+    def new_edges(node: Any) -> Any:
+        edges = () if node in visited else node.next_functions
+        visited.add(node)
+        return edges
+
+    for i, node in enumerate(nodes):
+        if any(map(saved_tensors_freed, islice(walk([node], new_edges), _MAX_VISITED_NODES))):
+            return i
+    return len(nodes)
+
+
 def _detach_as_leaf(where: Ranked, x: Tensor) -> Tensor:
     """Replace a tensor whose graph has been freed with a leaf that rejects gradients."""
     leaf = x.detach().requires_grad_()
-    leaf.register_hook(partial(_reject_gradient, at_rank(where)))
+    leaf.register_hook(partial(reject_gradient, at_rank(where)))
     return leaf
 
 
-def _reject_gradient(here: str, gradient: Tensor | None) -> None:
+def reject_gradient(here: str, gradient: Tensor | None) -> None:
+    """Raise an error unless the gradient for a tensor with a freed graph is ``None``."""
     if gradient is not None:
         raise ExchangeError(
             "a gradient arrived for a tensor whose graph was freed before its exchange was"

@@ -224,9 +224,9 @@ class _Wait(torch.autograd.Function):
         grad_start = None
         if not will_run_backward(ctx.start_node):
             has_gradient = any(x is not None for x in started.take_gradients(ctx))
-            if has_gradient and ctx.start_node is None:
-                # The inputs' graph was freed before the wait. Return a gradient to trigger the hook
-                # installed by prepare_inputs, which raises an error.
+            if has_gradient:
+                # If the inputs' graph was freed, prepare_inputs or freed_inputs.py raises an error
+                # when it sees this gradient. Otherwise, autograd ignores it.
                 grad_start = empty_output(started.call.device)
         return None, None, None, grad_start
 
