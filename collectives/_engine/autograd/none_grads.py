@@ -13,6 +13,10 @@ checkpoints. If a Function only leads to unused results, a single process never 
 but ``join`` does, and autograd passes it zeros instead of ``None``. We call its node *idle*. It
 still has to run, since it may communicate, but the filter discards what it returns unless it got a
 gradient from another rank.
+
+A Function may also return a ``None`` of its own, as a straight-through quantizer does for its
+codebook. The ranks with a real gradient don't run this code, so they leave the codebook at
+``None``. Under FSDP2, the other ranks must do the same, so we only follow a ``None`` that's ours.
 """
 
 from __future__ import annotations
@@ -23,6 +27,7 @@ from typing import Any, override
 
 import torch
 from torch import Tensor
+from torch.autograd.graph import get_gradient_edge
 
 from ..._protocol.plan import Spec
 from ..._utils.capture import is_capturing
@@ -37,7 +42,7 @@ from ..._utils.torch_internals import (
     running_node,
     transforms_active,
 )
-from ..._utils.torch_internals.fsdp2 import is_sharded_parameter
+from ..._utils.torch_internals.fsdp2 import is_sharded_parameter, uses_fsdp2
 from ..order import TOKEN_SHAPE
 from ..validation import are_plain
 from .derivatives import none_at
@@ -87,11 +92,12 @@ def _prepare_for_none(node: Any) -> None:
     if isinstance(leaf, torch.nn.Parameter) and is_sharded_parameter(leaf):
         node.register_prehook(partial(_fill_none_grad, leaf))
     # Stop at sparse embeddings. They're never sharded, and SparseAdam rejects dense zeros.
-    if node.next_functions and not is_sparse_embedding_node(node):
+    is_end = not node.next_functions or is_sparse_embedding_node(node)
+    if not is_end and _FILTER not in node.metadata:  # A filter follows None by itself.
         node.register_hook(_follow_none_grads)
 
 
-def _follow_none_grads(gradients: Sequence[Tensor | None], _: object = None) -> None:
+def _follow_none_grads(gradients: Sequence[Tensor | None], _: object) -> None:
     """Prepare the nodes that the running node is about to pass ``None`` to."""
     node: Any = running_node()
     for gradient, (parent, _) in zip(gradients, node.next_functions, strict=True):
@@ -105,7 +111,13 @@ def add_filter(node: Any) -> None:
     if module is None or module.startswith(_UNFILTERED):
         return
     if _FILTER not in node.metadata and not hasattr(node, "chain_position"):
-        gradient_filter = node.metadata[_FILTER] = GradientFilter()
+        # We can only tell that a None is the Function's own if it never gets one. That isn't
+        # possible for DTensor's Functions or for our operator, which can't take zeros instead.
+        needs_none = module.startswith("torch.distributed.tensor") or hasattr(node, "is_on_chain")
+        gets_zeros = uses_fsdp2() and not needs_none
+        if gets_zeros:
+            node.set_materialize_grads(True)
+        gradient_filter = node.metadata[_FILTER] = GradientFilter(gets_zeros=gets_zeros)
         node.register_prehook(gradient_filter.before_backward)
         node.register_hook(gradient_filter.after_backward)
 
@@ -117,9 +129,15 @@ def running_filter() -> GradientFilter:
 
 
 class GradientFilter:
-    """Replaces a custom Function's gradients with ``None`` if they only come from zeros."""
+    """Replaces a custom Function's gradients with ``None`` if they only come from zeros.
 
-    def __init__(self) -> None:
+    Args:
+        gets_zeros: Whether we know that the Function gets zeros instead of ``None``.
+    """
+
+    def __init__(self, *, gets_zeros: bool = False) -> None:
+        self._gets_zeros = gets_zeros
+        self._checkpoint_inputs: list[Any] = []  # Their nodes in an idle checkpoint's nested pass.
         self._is_idle = False
         self._dropped: set[int] = set()
 
@@ -139,6 +157,8 @@ class GradientFilter:
         outputs = function(*args)
         if not self._is_idle:
             return outputs
+        tensors = [x for x in args if isinstance(x, Tensor)]
+        self._checkpoint_inputs = [x.requires_grad and get_gradient_edge(x).node for x in tensors]
         return pytree.tree_map_only(Tensor, partial(_Unused.apply, self), outputs)
 
     def stand_for_none(self, gradients: Sequence[Tensor | None]) -> bool:
@@ -162,8 +182,25 @@ class GradientFilter:
         if self.stand_for_none(gradients):
             self.drop(range(len(gradients)))
         kept = none_at(self._dropped, gradients)
-        _follow_none_grads(kept)
+        node: Any = running_node()
+        own = self._find_own_nones(gradients)
+        for i, (gradient, (parent, _)) in enumerate(zip(kept, node.next_functions, strict=True)):
+            if gradient is None and i not in own:
+                _prepare_for_none(parent)
         return tuple(kept)
+
+    def _find_own_nones(self, gradients: Sequence[Tensor | None]) -> set[int]:
+        """Return which gradients would also be ``None`` on a rank whose node isn't idle."""
+        inputs, self._checkpoint_inputs = self._checkpoint_inputs, []
+        if not self._gets_zeros:
+            return set()
+        nones = {i for i, x in enumerate(gradients) if x is None}
+        if not inputs:
+            return nones
+        if len(inputs) != len(gradients):  # A custom checkpoint, whose inputs we can't match up.
+            return set()
+        # The nested pass started from our None, so only count the inputs that it didn't reach.
+        return {i for i in nones if not inputs[i] or _PREPARED not in inputs[i].metadata}
 
 
 class _Unused(torch.autograd.Function):
