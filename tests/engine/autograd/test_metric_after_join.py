@@ -151,7 +151,7 @@ def test_an_earlier_exchange_for_the_next_loss_keeps_its_gradient() -> None:
         ring = Exchange(Ring, adapter)
         x, y = torch.ones(2).requires_grad_(), torch.ones(1).requires_grad_()
         first = ring.join(x.square().sum())
-        gathered = ring.gather(y.square(), 0)
+        gathered: Any = ring.gather(y.square(), 0)
         _ = ring.all_reduce(first)
         first.backward()
         ring.join(5 * gathered.sum() if ring.rank == 0 else torch.zeros(())).backward()
@@ -166,7 +166,7 @@ def test_grad_in_the_next_step(create_graph: bool) -> None:
         ring = Exchange(Ring, adapter)
         x = torch.tensor(2.0, requires_grad=True)
         for _ in range(STEPS):
-            (force,) = ring.grad(ring.shift(x**3), x, create_graph=create_graph)
+            force: Any = ring.grad(ring.shift(x**3), x, create_graph=create_graph)[0]
             loss = ring.join(x * force)
             _ = ring.all_reduce(loss)
             x.grad = None

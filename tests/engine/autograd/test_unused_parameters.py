@@ -103,7 +103,7 @@ def test_gradients_match_a_single_process(case: str) -> None:
         model.trunk.bias.requires_grad_(not is_frozen)
         ddp = wrap(model)
         check_joined(model, ddp)
-        assert isinstance(ddp.reducer, dist.Reducer)
+        assert type(ddp.reducer).__name__ == "Reducer"
 
 
 @pytest.mark.slow
@@ -194,7 +194,8 @@ def test_metric_that_is_never_joined() -> None:
 @pytest.mark.ranks(2, timeout=60)
 def test_exchanges_on_two_groups() -> None:
     model: Any = Net(make_chain(), "metric")
-    other = Exchange(Ring, RawDDPAdapter(dist.new_group()))
+    group: Any = dist.new_group()
+    other = Exchange(Ring, RawDDPAdapter(group))
     forward = model.forward
     model.forward = lambda x: (other.shift(model.spare(x)), forward(x))[1]
     ddp = wrap(model)
@@ -209,5 +210,5 @@ def test_ddp_still_works_after_an_exception_in_forward() -> None:
         ddp(torch.ones(1, 2))
     model.ring.mark_step()
     del model.metric
-    assert isinstance(copy.deepcopy(ddp).reducer, dist.Reducer)
+    assert type(copy.deepcopy(ddp).reducer).__name__ == "Reducer"
     check_joined(model, ddp)
