@@ -172,6 +172,7 @@ class Calls(RuleBasedStateMachine):
         if self.is_early and self.num_workers and not batches_of(epoch)[step:]:
             return  # The loader already has an empty pass, and won't ask the sampler again.
         self.is_unusual = self.is_early or (self.is_unusual and offset == 0)
+        self.has_gone_back &= offset == 0
         with self.allowing_clear_errors():
             self.sampler.set_epoch(epoch + offset)
             self.model.set_epoch(epoch + offset)
