@@ -43,7 +43,7 @@ class WeightWatch:
             parameters[name] = nn.Parameter(x.detach().to_local(), requires_grad=False)
         # A parameter's checksum is only a sum, in which changes can cancel. So also hash a sample.
         samples = {
-            name: x.detach().flatten()[:: max(x.numel() // _HASHED_VALUES, 1)]
+            name: x.detach().flatten()[:: max(x.numel() // _HASHED_VALUES, 1)].clone()
             for name, x in parameters.items()
             if has_dense_values(x)
         }

@@ -84,6 +84,7 @@ def different_orders(order: Order, epoch: Epoch, others: str) -> CollectivesErro
     return order.error(
         f"the {order.name}'s order differs across ranks, so their slices don't add up to one global"
         f" batch. This rank has {epoch.describe()}, but {others}",
-        f"{hint} {see_docs('howto/resuming.md#what-has-to-stay-the-same')}",
+        f"{hint} If only some ranks read one of your loaders, set exchange.check_samples = False."
+        f" {see_docs('howto/resuming.md#what-has-to-stay-the-same')}",
         kind=ExchangeMismatch,
     )

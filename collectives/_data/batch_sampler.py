@@ -9,7 +9,8 @@ from __future__ import annotations
 import operator
 from collections.abc import Callable, Iterable, Iterator, Sequence, Sized
 from numbers import Integral
-from typing import Any, cast, override
+from typing import Any, Literal, cast, override
+from weakref import ref
 
 from torch.utils.data import DataLoader, Dataset, DistributedSampler, IterableDataset
 
@@ -62,7 +63,7 @@ def global_batch_sampler(
         replicate: Required. The mesh axis or axes whose ranks get the **same** samples, or ``()``
             for plain data parallelism. See :func:`distributed_sampler`.
         shuffle: Whether to shuffle a dataset. Defaults to ``True``. We never shuffle a sampler's
-            order. With ``False``, we don't check that you call ``set_epoch``.
+            order. With ``False``, you only need ``set_epoch`` after resuming mid-epoch.
         seed: The seed for the order and for :class:`SeededDataset`, which must be the same on all
             ranks.
         drop_last: Whether to drop the last global batch if it's smaller than ``batch_size``.
@@ -189,8 +190,7 @@ class GlobalBatchSampler(DistributedSampler[list[int]]):
             order.set_epoch(epoch)
         elif order.trainer_epoch() is None:
             epoch = operator.index(epoch)
-            if order.position.is_pass_ahead_of(epoch):
-                order.position.cancel_pass()
+            order.position.cancel_pass_before(epoch)
             order.choose_epoch(epoch)
 
     def resume_from(self, state: dict[str, Any]) -> None:
@@ -252,8 +252,8 @@ class _Pass(Iterator[list[int]]):
         self._epoch: Epoch | None = None  # Chosen late, as loaders create iterators they never use.
         self._step = 0
         self._batches: Iterator[list[int]] | None = None
-        self.is_early = False
-        self._position.add_pass(self)
+        self.status: Literal["normal", "early", "cancelled"] = "normal"
+        self._position.latest_pass = ref(self)
 
     @property
     def epoch(self) -> int | None:
@@ -262,7 +262,7 @@ class _Pass(Iterator[list[int]]):
 
     def __next__(self) -> list[int]:
         position = self._position
-        if position.latest_pass is None:
+        if self.status == "cancelled":
             raise self._too_late()
         if self._batches is None:
             self._batches = self._start()
@@ -311,19 +311,16 @@ class _Pass(Iterator[list[int]]):
                 " resumed run, do that before restoring its state. For evaluation, pass"
                 " shuffle=False instead.",
             )
-        # If a loop needs no set_epoch, any pass may be its next epoch. Otherwise, the earlier pass
-        # was only a look at the data, unless it reached the end, which prefetching may also do.
-        needs_set_epoch = order.shuffle or is_chosen
-        if position.step == 0 or (needs_set_epoch and not is_used_up):
-            return
-        if needs_set_epoch or not is_used_up:
+        # A pass that stopped early only looked at the data, unless the loop needs no set_epoch to
+        # move on. And because of prefetching, even one that reached the end may have been a look.
+        was_a_look = not is_used_up and (order.shuffle or is_chosen)
+        if position.step > 0 and not was_a_look:
             raise order.error(
                 f"a second pass started in epoch {position.epoch}, which resumed at step"
                 f" {position.step}, so it's unclear which step it should start at",
                 "If the first pass only looked at a batch, do that before calling resume_from; if"
-                " it ended the epoch, pass the next epoch to sampler.set_epoch.",
+                " it ended the epoch, call sampler.set_epoch(epoch) before every epoch.",
             )
-        position.move(position.epoch)
 
     def _too_late(self) -> CollectivesError:
         """Return the error for a pass that began before its position was set."""
@@ -345,10 +342,10 @@ class _Pass(Iterator[list[int]]):
     def state_dict(self) -> dict[str, Any]:
         """Return the position, which is the same on all ranks."""
         position = self._position
-        if position.latest_pass is None and position.rest is not None:
+        if self.status == "cancelled" and position.rest is not None:
             raise self._too_late()
-        if self._batches is None:
-            self.is_early = True
+        if self._batches is None and self.status == "normal":
+            self.status = "early"
         if self._epoch is None:
             return self._sampler.find_epoch().position(position.step)
         return self._epoch.position(self._step)

@@ -6,6 +6,7 @@ import zlib
 from array import array
 from collections.abc import Iterable, Iterator, Sequence, Sized
 from dataclasses import dataclass, field
+from itertools import takewhile
 from typing import Any, NamedTuple
 
 from .._protocol.plan import Axis
@@ -59,7 +60,8 @@ class Order:
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         """Load a pickle, including one from before the position was a single object."""
-        state = {"position": _convert_position(state), **state}
+        if "position" not in state:
+            state = {**state, "position": _convert_position(state)}
         vars(self).update({name: state[name] for name in state.keys() & self.__dataclass_fields__})
 
     # ---- moving the position ---------------------------------------------------------------------
@@ -73,12 +75,12 @@ class Order:
         if previous is None:
             # Fabric calls this before it creates a pass, but a Trainer calls it afterward.
             existing = position.find_pass()
-            if existing is not None and (count > 0 or not existing.is_early):
-                position.cancel_pass()
+            if existing is not None and (count > 0 or existing.status != "early"):
+                existing.status = "cancelled"
         # Two loaders that share this sampler report the same count, and get the same epoch.
         is_new = previous != count or position.source == "load_state_dict"
         if is_new and position.is_spent():
-            self._check_no_peek()
+            self._check_resumed_epoch_ended()
             position.move(position.epoch + 1)
         position.fabric_count = count
 
@@ -115,26 +117,29 @@ class Order:
                 kind=CheckpointError,
             )
 
-    def _check_no_peek(self) -> None:
-        """Raise an error if Fabric would leave a resumed epoch after a single batch.
+    def _check_resumed_epoch_ended(self) -> None:
+        """Raise an error if Fabric would leave a resumed epoch that its loop didn't finish.
 
-        That may be a look at the data, or a loop with a limit on its batches.
+        That loop may have been a look at the data, or may have a limit on its batches.
         """
         position = self.position
-        if not position.rest or self._has_exhausted_loader():
+        if not position.rest:
             return
         loader = next(self._loaders(), None)
-        num_prefetched = 0
+        # A loader asks once more than there are batches, or once for each batch that it prefetches.
+        num_extra = 1
         if loader is not None and loader.num_workers > 0:
-            if len(position.rest) == 1 and not hasattr(loader, "state_dict"):
-                return  # A plain loader doesn't show whether its loop went on after the last batch.
-            num_prefetched = loader.num_workers * loader.prefetch_factor
-        if position.num_requests == num_prefetched + 1:
+            num_extra = loader.num_workers * loader.prefetch_factor
+        has_ended = position.num_requests >= len(position.rest) + num_extra
+        if hasattr(loader, "state_dict"):  # It also knows if the loop stopped at the last batch.
+            has_ended = self._has_exhausted_loader()
+        if not has_ended:
             raise self.error(
-                f"a loop read one batch of resumed epoch {position.epoch}, and Fabric would now"
-                " skip the rest of that epoch",
-                "If you only looked at that batch, do that before calling resume_from; if the loop"
-                " ended the epoch on purpose, call sampler.set_epoch(epoch) before every epoch.",
+                f"a loop stopped before the end of resumed epoch {position.epoch}, and Fabric would"
+                " now skip the rest of that epoch",
+                "If you only looked at some batches, do that before calling resume_from; if the"
+                " loop ended the epoch on purpose, call sampler.set_epoch(epoch) before every"
+                " epoch.",
             )
 
     def _has_exhausted_loader(self) -> bool:
@@ -191,11 +196,12 @@ class Order:
                 f"{type(sampler).__name__} is already split across ranks",
                 "Pass the dataset itself, or build the sampler with num_replicas=1 and rank=0.",
             )
+        levels = _find_epoch_setters(sampler, seen=set())
         inner: Any = getattr(sampler, "sampler", None)  # It may be a BatchSampler.
-        # A wrapper's set_epoch may pass another number on, so the innermost samplers go first.
-        for level in (*_find_nested(sampler, seen={id(sampler)}), sampler, inner):
-            if hasattr(level, "set_epoch"):
-                level.set_epoch(epoch)
+        if hasattr(inner, "set_epoch") and not any(level is inner for level in levels):
+            levels.append(inner)
+        for level in levels:
+            level.set_epoch(epoch)
         return sampler  # type: ignore[no-any-return]
 
     @property
@@ -208,15 +214,22 @@ class Order:
         return rank_error(self.exchange, NAME, problem, hint, **options)
 
 
-def _find_nested(wrapper: object, seen: set[int]) -> Iterator[Any]:
-    """Yield the samplers that a sampler wraps at any depth, innermost first."""
-    for value in getattr(wrapper, "__dict__", {}).values():
-        has_samplers = isinstance(value, list | tuple) and any(map(is_sampler, value[:1]))
-        for nested in filter(is_sampler, value if has_samplers else [value]):
-            if id(nested) not in seen:
-                seen.add(id(nested))
-                yield from _find_nested(nested, seen)
-                yield nested
+def _find_epoch_setters(sampler: object, seen: set[int]) -> list[Any]:
+    """Return the outermost samplers that have a ``set_epoch``, looking inside those that don't."""
+    if id(sampler) in seen:
+        return []
+    seen.add(id(sampler))
+    if hasattr(sampler, "set_epoch"):
+        return [sampler]
+    found = []
+    for value in getattr(sampler, "__dict__", {}).values():
+        parts = value.values() if isinstance(value, dict) else value
+        if not isinstance(value, dict | list | tuple):
+            parts = [value]
+        # A long list of indices has no samplers, so don't go through all of it.
+        for part in takewhile(is_sampler, parts):
+            found += _find_epoch_setters(part, seen)
+    return found
 
 
 def _convert_position(state: dict[str, Any]) -> Position:

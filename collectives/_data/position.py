@@ -18,7 +18,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Literal, Protocol
-from weakref import ref
 
 from .._utils.pickling import pickled_class
 
@@ -29,11 +28,12 @@ class Pass(Protocol):
     """One iterator over a sampler.
 
     Attributes:
-        is_early: Whether it was saved before its first batch. Saving a ``StatefulDataLoader``
-            before its first loop creates the pass that this loop will use.
+        status: "early" if it was saved before its first batch, since saving a loader before its
+            first loop creates the pass that this loop will use. "cancelled" if it missed a new
+            position, and has to raise an error if it goes on.
     """
 
-    is_early: bool
+    status: Literal["normal", "early", "cancelled"]
 
     @property
     def epoch(self) -> int | None:
@@ -51,7 +51,7 @@ class Position:
         source: Who chose the epoch. A Trainer counts as ``set_epoch``.
         num_requests: How often the latest pass in this epoch was asked for a batch.
         fabric_count: The number that Fabric last reported, if it runs the loader.
-        latest_pass: A weak reference to the newest pass, or ``None`` if that pass must not go on.
+        latest_pass: A weak reference to the newest pass, which a finished loop frees.
     """
 
     epoch: int = 0
@@ -89,17 +89,19 @@ class Position:
         self.move(epoch, rest=rest)
         latest = self.find_pass()
         if latest is not None and latest.epoch is not None:
-            self.cancel_pass()
+            latest.status = "cancelled"
 
-    def is_pass_ahead_of(self, epoch: int) -> bool:
-        """Return whether the newest pass was created too soon to get this epoch from the user."""
+    def cancel_pass_before(self, epoch: int) -> None:
+        """Cancel the newest pass if it was created too soon to get this epoch from the user."""
         latest = self.find_pass()
         if latest is None:
-            return False
-        if latest.is_early:
-            return latest.epoch not in (None, epoch)
+            return
         # Once a loop sets its epochs, it's free to set the next one before this one ends.
-        return self.source != "set_epoch"
+        is_too_soon = self.source != "set_epoch"
+        if latest.status == "early":
+            is_too_soon = latest.epoch not in (None, epoch)
+        if is_too_soon:
+            latest.status = "cancelled"
 
     def is_spent(self) -> bool:
         """Return whether Fabric's next pass belongs to the following epoch."""
@@ -107,14 +109,6 @@ class Position:
             return self.fabric_count is not None and self.num_requests > 0
         return self.source == "load_state_dict"
 
-    def add_pass(self, iterator: Pass) -> None:
-        """Record the newest pass, without keeping it alive after its loop has ended."""
-        self.latest_pass = ref(iterator)
-
     def find_pass(self) -> Pass | None:
         """Return the newest pass, if a loader still has it."""
         return None if self.latest_pass is None else self.latest_pass()
-
-    def cancel_pass(self) -> None:
-        """Make the newest pass raise an error if it goes on, since it missed a new position."""
-        self.latest_pass = None

@@ -120,15 +120,26 @@ def test_resumed_loops_that_only_look_like_a_peek(kind, num_workers):
     assert first_loops(6) == [[], second]
     assert first_loops(5) == [first[5:], second]
     assert first_loops(4) == [first[4:], second]
-    assert first_loops(1, limit=2) == [first[1:3], second[:2]]
+    with pytest.raises(ArgumentError, match="stopped before the end of resumed epoch 0"):
+        first_loops(1, limit=2)
+    assert first_loops(1, limit=2, sets_epoch=True) == [first[1:3], second[:2]]
     assert first_loops(1, limit=1, sets_epoch=True) == [first[1:2], second[:1]]
 
 
-def test_unshuffled_loop_needs_no_set_epoch_after_resume_from():
-    sampler, _, loader = start(has_fabric=False, shuffle=False)
-    sampler.resume_from(state_after(2, shuffle=False))
+@pytest.mark.parametrize("num_workers", WORKERS)
+def test_unshuffled_loop_needs_set_epoch_after_resuming_mid_epoch(num_workers):
+    sampler, _, loader = start(has_fabric=False, num_workers=num_workers, shuffle=False)
+    state = state_after(4, shuffle=False)
+    sampler.resume_from(state)
+    next(iter(loader))  # With workers, this asks the sampler for the entire rest.
+    with pytest.raises(ArgumentError, match="a second pass started in epoch 0"):
+        list(loader)
+
+    sampler.resume_from(state)
     whole = batches_in(0, length=LENGTH, shuffle=False)
-    assert [list(loader) for _ in range(3)] == [whole[2:], whole, whole]
+    for epoch, expected in enumerate([whole[4:], whole, whole]):
+        sampler.set_epoch(epoch)
+        assert list(loader) == expected
 
 
 @pytest.mark.slow
@@ -191,7 +202,18 @@ class Forwarding(Wrapper):
         self.parts[0].set_epoch(epoch + 100)
 
 
-@pytest.mark.parametrize(("wrapper", "offset"), [(Wrapper, 0), (Forwarding, 100)])
+class ByTask(Sampler):
+    def __init__(self, sampler):
+        self.tasks = {"first": sampler}
+
+    def __len__(self):
+        return len(self.tasks["first"])
+
+    def __iter__(self):
+        return iter(self.tasks["first"])
+
+
+@pytest.mark.parametrize(("wrapper", "offset"), [(Wrapper, 0), (ByTask, 0), (Forwarding, 100)])
 def test_set_epoch_reaches_a_sampler_two_wrappers_down(wrapper, offset):
     def shuffled():
         return DistributedSampler(range(LENGTH), num_replicas=1, rank=0)

@@ -160,7 +160,7 @@ class Calls(RuleBasedStateMachine):
             self.progress = Progress(epoch, step + len(batches), is_finished)
             self.is_early = self.has_gone_back = False
             if self.has_fabric and not model.is_chosen:
-                self.is_unusual = is_restored and limit == 1 and not is_finished
+                self.is_unusual = is_restored and not is_finished
             else:
                 self.is_unusual = step > 0 and not self.has_fabric
 

@@ -64,5 +64,4 @@ class _ReducerProxy:
 
 
 def _search_again(ddp: DistributedDataParallel, outputs: Sequence[Tensor], loss: Tensor) -> None:
-    if ddp.require_forward_param_sync:  # It's False if a later forward pass ran under no_sync().
-        ddp.reducer.prepare_for_backward([*outputs, loss])
+    ddp.reducer.prepare_for_backward([*outputs, loss])

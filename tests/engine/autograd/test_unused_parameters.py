@@ -163,6 +163,20 @@ def test_gradient_accumulation(case: str) -> None:
 
 
 @pytest.mark.ranks(2, timeout=60)
+def test_teacher_pass_before_join() -> None:
+    model = Net(make_chain(), "gather")
+    ddp = wrap(model)
+
+    def step(x: Tensor) -> None:
+        loss = ddp(x)
+        with torch.no_grad():
+            ddp(x)
+        model.ring.join(loss).backward()
+
+    check_steps(model, step)
+
+
+@pytest.mark.ranks(2, timeout=60)
 def test_two_forward_passes_for_one_loss() -> None:
     model = Net(make_chain(), "boundary")
     ddp = wrap(model)
