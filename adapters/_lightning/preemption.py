@@ -130,9 +130,10 @@ class Preemption(Callback):
     def on_save_checkpoint(self, trainer: Any, *_: Any, **__: Any) -> None:
         """Raise an error if an exception kept validation from restoring the weights.
 
-        SIGTERM can cause such an exception, by killing the validation loader's workers.
+        SIGTERM can cause such an exception, by killing the validation loader's workers. We ignore
+        buffers here, since a cache or a quantization observer changes them for good.
         """
-        if trainer.interrupted and self.weights is not None and self.weights.has_changed():
+        if trainer.interrupted and self.weights is not None and self.weights.has_new_parameters():
             raise CheckpointError(
                 f"Preemption: rank {trainer.global_rank} cannot save a checkpoint, because"
                 " validation changed the weights and an exception stopped it before it could"

@@ -28,13 +28,19 @@ class WeightWatch:
     def __init__(self, module: nn.Module) -> None:
         self._module = module
         self._sharded: dict[str, Any] = {}  # The DTensor that each parameter was last seen as.
-        self._initial = self._checksums()
+        self._parameters = self._parameter_checksums()
+        # This leaves out batch norm's statistics, which DDP broadcasts in the first batch.
+        self._buffers = buffer_checksums(module)
 
     def has_changed(self) -> bool:
         """Return whether any parameter or buffer has changed. This synchronizes the device."""
-        return self._checksums() != self._initial
+        return self.has_new_parameters() or buffer_checksums(self._module) != self._buffers
 
-    def _checksums(self) -> list[dict[str, str]]:
+    def has_new_parameters(self) -> bool:
+        """Return whether any parameter has changed. This synchronizes the device."""
+        return self._parameter_checksums() != self._parameters
+
+    def _parameter_checksums(self) -> list[dict[str, str]]:
         # FSDP2 may leave a gathered copy in a DTensor's place after forward. That isn't a change.
         parameters = dict(self._module.named_parameters())
         self._sharded |= {name: x for name, x in parameters.items() if is_instance(x, "DTensor")}
@@ -47,6 +53,4 @@ class WeightWatch:
             for name, x in parameters.items()
             if has_dense_values(x)
         }
-        # This leaves out batch norm's statistics, which DDP broadcasts in the first batch.
-        buffers = buffer_checksums(self._module)
-        return [tensor_checksums(parameters), tensor_checksums(samples), buffers]
+        return [tensor_checksums(parameters), tensor_checksums(samples)]
