@@ -28,9 +28,9 @@ _CANNOT_SEED = (
     "SeededDataset: cannot seed these samples, because their indices didn't come straight from"
     " global_batch_sampler. Write DataLoader(SeededDataset(dataset),"
     " batch_sampler=global_batch_sampler(dataset, exchange, batch_size=..., shuffle=...,"
-    " replicate=...)), whose batch_size counts all ranks, so multiply a per-rank batch size by the"
-    " number of data-parallel ranks. Put any Subset or other wrapper inside SeededDataset. To look"
-    " at a sample, use the original dataset."
+    " replicate=...)) with a single process's batch size (a per-rank size times the number of"
+    " data-parallel ranks), and replace the loss's mean over samples with global_mean. Put any"
+    " Subset or other wrapper inside SeededDataset. To look at a sample, use the original dataset."
 )
 # The IDs of the samples that SeededDataset returned last, and the seed for collating them. We can't
 # store that seed on their list, because a collate_fn may return the list itself.

@@ -201,7 +201,7 @@ def test_hint_keeps_the_global_batch_of_a_loader_with_a_batch_size():
     def program(adapter):
         ring = Exchange(Ring, adapter)
         dataset = SeededDataset(range(16))
-        with pytest.raises(ArgumentError, match="multiply a per-rank batch size by the number"):
+        with pytest.raises(ArgumentError, match=r"per-rank size times the number.*global_mean"):
             list(DataLoader(dataset, batch_size=4))
         sampler = global_batch_sampler(dataset, ring, batch_size=4 * ring.size, replicate=())
         return [len(batch) for batch in DataLoader(dataset, batch_sampler=sampler)]
