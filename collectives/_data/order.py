@@ -13,7 +13,7 @@ from .._protocol.plan import Axis
 from .._utils.pickling import pickled_class
 from .._utils.reporting import rank_error, see_docs
 from .._utils.samplers import find_sampler
-from .._utils.torch_internals import is_loader_exhausted
+from .._utils.torch_internals import is_loader_exhausted, resumes_finished_epoch
 from ..errors import CheckpointError, CollectivesError
 from ..exchange import Exchange
 from .position import Position
@@ -72,7 +72,7 @@ class Order:
             return
         position = self.position
         previous = position.fabric_count
-        if previous is None:
+        if previous is None and next(self._loaders(), None) is None:
             # Fabric calls this before it creates a pass, but a Trainer calls it afterward.
             existing = position.find_pass()
             if existing is not None and (count > 0 or existing.status != "early"):
@@ -102,9 +102,9 @@ class Order:
             return epoch
         position = self.position
         latest = position.find_pass()
-        started = None if latest is None or position.source == "set_epoch" else latest.epoch
-        if started is not None and not self._has_exhausted_loader():
-            return started
+        if latest is not None and latest.epoch is not None and latest.status != "cancelled":
+            if position.source != "set_epoch" and not self._has_exhausted_loader():
+                return latest.epoch
         return position.epoch + position.is_spent()
 
     def check_not_restarted(self, epoch: int, *, saved_epoch: int) -> None:
@@ -123,9 +123,10 @@ class Order:
         That loop may have been a look at the data, or may have a limit on its batches.
         """
         position = self.position
-        if not position.rest:
-            return
         loader = next(self._loaders(), None)
+        has_loaded_state = resumes_finished_epoch(loader) is not None
+        if not position.rest or has_loaded_state:
+            return
         # A loader asks once more than there are batches, or once for each batch that it prefetches.
         num_extra = 1
         if loader is not None and loader.num_workers > 0:

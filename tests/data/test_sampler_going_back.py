@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import io
+from itertools import islice
 
 import pytest
 import torch
@@ -61,6 +62,25 @@ def test_fabric_goes_back_after_a_loss_spike(method, tmp_path):
     else:
         sampler.resume_from(fabric.load(tmp_path / "good.ckpt")["loader"])
     assert [list(loader) for _ in range(3)] == epochs(1, 2, 3)
+
+
+@pytest.mark.parametrize("limit", [1, None])
+def test_fabric_goes_back_during_a_resumed_epoch(limit):
+    sampler, loader, loop = start()
+    sampler.resume_from(state_after(2))
+    list(islice(loop, limit))
+    loader.load_state_dict(state_after(1))
+    first, second = epochs(0, 1)
+    assert [list(loop), list(loop)] == [first[1:], second]
+
+
+@pytest.mark.parametrize("num_workers", WORKERS)
+def test_saving_between_a_load_and_the_rest_of_its_epoch(num_workers):
+    _, loader, loop = start(num_workers=num_workers)
+    loader.load_state_dict(state_after(2, num_workers=num_workers))
+    loader.state_dict()
+    first, second = epochs(0, 1)
+    assert [list(loop), list(loop)] == [first[2:], second]
 
 
 @pytest.mark.parametrize("num_workers", WORKERS)
