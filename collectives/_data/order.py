@@ -73,10 +73,7 @@ class Order:
         position = self.position
         previous = position.fabric_count
         if previous is None and next(self._loaders(), None) is None:
-            # Fabric calls this before it creates a pass, but a Trainer calls it afterward.
-            existing = position.find_pass()
-            if existing is not None and (count > 0 or existing.status != "early"):
-                existing.status = "cancelled"
+            position.cancel_pass_if_trainers(count)
         # Two loaders that share this sampler report the same count, and get the same epoch.
         is_new = previous != count or position.source == "load_state_dict"
         if is_new and position.is_spent():
@@ -102,9 +99,10 @@ class Order:
             return epoch
         position = self.position
         latest = position.find_pass()
-        if latest is not None and latest.epoch is not None and latest.status != "cancelled":
-            if position.source != "set_epoch" and not self._has_exhausted_loader():
-                return latest.epoch
+        started = None if latest is None or latest.status == "cancelled" else latest.epoch
+        is_chosen = position.source == "set_epoch"
+        if started is not None and not is_chosen and not self._has_exhausted_loader():
+            return started
         return position.epoch + position.is_spent()
 
     def check_not_restarted(self, epoch: int, *, saved_epoch: int) -> None:

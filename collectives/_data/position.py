@@ -103,6 +103,15 @@ class Position:
         if is_too_soon:
             latest.status = "cancelled"
 
+    def cancel_pass_if_trainers(self, count: int) -> None:
+        """Cancel the newest pass if this first count seems to be from a Trainer we don't know of.
+
+        Fabric reports its count before it creates a pass, but a Trainer reports it afterward.
+        """
+        latest = self.find_pass()
+        if latest is not None and (count > 0 or latest.status != "early"):
+            latest.status = "cancelled"
+
     def is_spent(self) -> bool:
         """Return whether Fabric's next pass belongs to the following epoch."""
         if self.source == "nobody":
