@@ -61,7 +61,7 @@ _CALLS: dict[str, Callable[[Exchange], Steps]] = {
     '`all_gather(shapes="same")`, 4 KiB': partial(_all_gather, "same"),
     "`all_reduce`, one number, forward only": _all_reduce,
     "`ClipLoss`": JOBS["clip"].prepare,
-    '`ring_attention(shapes="same")`, causal zigzag': JOBS["ring"].prepare,
+    '`ring_attention(shapes="same")`, causal zigzag': JOBS["attention"].prepare,
 }
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import copy
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -160,19 +160,10 @@ def _attention_tensors() -> list[Tensor]:
     return tensors
 
 
-def _ring_attention(
-    exchange: Exchange,
-    document_ids: Tensor | None = None,
-    rival: Callable[..., Tensor] = by_hand.ring_attention,
-) -> Steps:
+def _compare_attention(exchange: Exchange, rival: Callable[..., Tensor], **options: Any) -> Steps:
     *inputs, grad = [_local_shard(x, dim=2) for x in _attention_tensors()]
     attend = partial(
-        ring_attention,
-        exchange=exchange,
-        is_causal=True,
-        document_ids=document_ids,
-        zigzag=True,
-        shapes="same",
+        ring_attention, exchange=exchange, is_causal=True, zigzag=True, shapes="same", **options
     )
     return Steps(
         ours=_differentiate(attend, inputs, grad),
@@ -180,20 +171,31 @@ def _ring_attention(
     )
 
 
-def _packed_ring_attention(exchange: Exchange) -> Steps:
+def _ulysses_by_hand(size: int, document_lengths: Tensor) -> Callable[..., Tensor]:
+    """Return hand-written attention that splits the heads of shards in zigzag order."""
+    positions = torch.arange(TOKENS_PER_RANK * size)
+    shards = [zigzag(positions, rank, size, dim=0) for rank in range(size)]
+    return by_hand.PackedUlyssesAttention(torch.cat(shards), document_lengths)
+
+
+def _dense_attention(exchange: Exchange) -> Steps:
+    one_document = torch.tensor([TOKENS_PER_RANK * exchange.size])
+    return _compare_attention(exchange, _ulysses_by_hand(exchange.size, one_document))
+
+
+def _packed_attention(exchange: Exchange) -> Steps:
     """Pack documents of random lengths, some of which span several ranks."""
     tokens = TOKENS_PER_RANK * exchange.size
     documents = DOCUMENTS_PER_RANK * exchange.size
     all_ids = torch.randint(documents, (1, tokens)).sort().values
     document_ids = zigzag(all_ids, exchange.rank, exchange.size, dim=1)
-
-    # Compare with Ulysses, because ring-flash-attention needs each document to be sharded
-    # separately.
-    positions = torch.arange(tokens)
-    shards = [zigzag(positions, rank, exchange.size, dim=0) for rank in range(exchange.size)]
     _, lengths = all_ids.unique(return_counts=True)
-    rival = by_hand.PackedUlyssesAttention(torch.cat(shards), lengths)
-    return _ring_attention(exchange, document_ids, rival)
+    rival = _ulysses_by_hand(exchange.size, lengths)
+    return _compare_attention(exchange, rival, document_ids=document_ids)
+
+
+def _ring_attention(exchange: Exchange) -> Steps:
+    return _compare_attention(exchange, by_hand.ring_attention, method="ring")
 
 
 def _ulysses_attention(exchange: Exchange) -> Steps:
@@ -363,7 +365,7 @@ def _llama(exchange: Exchange) -> Steps:
     AttentionInterface.register("by_hand", attend_by_hand)
     split_model = _make_llama("by_hand")
     model = _make_llama("sdpa")
-    context_parallel(model, exchange, method="ring")
+    context_parallel(model, exchange)
 
     positions = torch.arange(TOKENS_PER_RANK * exchange.size, device=device())[None]
     own_positions = zigzag(positions, exchange.rank, exchange.size, dim=1)
@@ -389,8 +391,9 @@ JOBS = {
     "exchange": Job("`exchange`, 4 KiB, forward only", 8, _exchange),
     "exchange_backward": Job("`exchange`, 4 KiB", 8, _exchange_with_backward),
     "metrics": Job("`all_reduce`, 20 metrics, forward only", 8, _metrics),
-    "ring": Job("`ring_attention`, causal zigzag", 8, _ring_attention),
-    "ring_packed": Job("the same, with packed documents", 8, _packed_ring_attention),
+    "attention": Job("`ring_attention`, causal zigzag", 8, _dense_attention),
+    "packed": Job("the same, with packed documents", 8, _packed_attention),
+    "ring": Job('causal zigzag with `method="ring"`', 8, _ring_attention),
     "ulysses": Job("Ulysses attention with `local_map`", 8, _ulysses_attention),
     "convolution": Job("3 x 3 convolution", 8, partial(_image_layer, _convolution)),
     "batch_norm": Job("batch norm", 8, partial(_image_layer, _batch_norm)),
@@ -398,6 +401,6 @@ JOBS = {
     "siglip": Job("`SigLipLoss`", 8, _siglip_loss),
     "clip": Job("`ClipLoss`", 8, _clip_loss),
     "clip_64": Job("`ClipLoss`", 64, _clip_loss),
-    "llama": Job("2 layers of Llama, on the ring", 8, _llama, imports=[_LLAMA_MODULE]),
+    "llama": Job("2 layers of Llama", 8, _llama, imports=[_LLAMA_MODULE]),
     "resnet": Job("ResNet-18 without its head", 8, _resnet, imports=[_RESNET_MODULE]),
 }

@@ -38,10 +38,16 @@ def intra_node_enabled() -> bool:
     return _read_switch("COLLECTIVES_SAME_NODE", default="1")
 
 
+def splits_heads() -> bool:
+    """Return whether attention may split the heads by default (``COLLECTIVES_SPLIT_HEADS``)."""
+    return _read_switch("COLLECTIVES_SPLIT_HEADS", default="1")
+
+
 def check_settings() -> None:
     """Raise an ArgumentError if any of the environment variables is invalid."""
     stall_seconds()
     intra_node_enabled()
+    splits_heads()
     _read_switch(FULL_TRACEBACK, default="0")
 
 

@@ -24,7 +24,7 @@ from torch import Tensor
 from .._utils.capture import upload
 from .._utils.torch_internals import disable_dispatch_modes
 from ._attention_kernels import PackedLengths, as_batch, tokens_first
-from ._attention_tiles import MaskPattern, Tile, TileMask, plan_tiles
+from ._attention_tiles import MaskPattern, Tile, TileMask, count_hops, plan_tiles
 
 # A small cache is enough, since all layers in a step share a few plans, one per kind of mask.
 _CACHED_PLANS = 16
@@ -75,13 +75,28 @@ class KernelCall(NamedTuple):
     keys: TokenRows
     mask: TileMask
     packed: PackedLengths | None = None
+    window_size: int | None = None  # A window that the packed kernel applies in addition to mask.
+
+
+class Schedule(NamedTuple):
+    """One rank's work for a mask. Each list is indexed by a block's position on the ring.
+
+    Attributes:
+        calls: The kernel calls on each block of keys.
+        lengths: The number of keys in each block.
+        hops: How far each block has to go around the ring.
+    """
+
+    calls: list[list[KernelCall]]
+    lengths: list[int]
+    hops: list[int]
 
 
 @lru_cache(maxsize=_CACHED_PLANS)
 def plan_calls(
     pattern: MaskPattern, batch_size: int, pack_stream: torch.cuda.Stream | None
-) -> list[list[KernelCall]]:
-    """Return the kernel calls for each block of keys, indexed by position on the ring.
+) -> Schedule:
+    """Return the kernel calls for each block of keys, and how far to send it.
 
     Args:
         pattern: The attention mask.
@@ -92,22 +107,22 @@ def plan_calls(
     """
     tiles_by_block = plan_tiles(pattern)
     if pack_stream is None:
-        return [[_single_call(tile) for tile in tiles] for tiles in tiles_by_block]
+        calls = [[_single_call(tile) for tile in tiles] for tiles in tiles_by_block]
+        return Schedule(calls, pattern.lengths, count_hops(pattern))
 
     device = pack_stream.device
     token_count = batch_size * pattern.lengths[pattern.position]
     max_sequences = token_count // _TOKENS_PER_SEQUENCE
     max_sequences = max(max_sequences, _MIN_SEQUENCE_LIMIT)
     max_sequences = min(max_sequences, _MAX_SEQUENCE_LIMIT)
-    plan = []
+    calls = []
     # Packing copies indices to the device. Hide those copies from selective checkpointing, which
     # would expect them again during recomputation, when the plan is already cached.
     with disable_dispatch_modes():
         for tiles in tiles_by_block:
             packs = _find_packs(tiles, batch_size, max_sequences)
-            calls = [_packed_call(pack, batch_size, device) for pack in packs]
-            plan.append(calls)
-    return plan
+            calls.append([_packed_call(pack, pattern, batch_size, device) for pack in packs])
+    return Schedule(calls, pattern.lengths, count_hops(pattern))
 
 
 def _single_call(tile: Tile) -> KernelCall:
@@ -163,12 +178,18 @@ class _Span(NamedTuple):
     tokens: range
 
 
-def _packed_call(tiles: Sequence[Tile], batch_size: int, device: torch.device) -> KernelCall:
+def _packed_call(
+    tiles: Sequence[Tile], pattern: MaskPattern, batch_size: int, device: torch.device
+) -> KernelCall:
     """Return a single call that treats each sample in each tile as a separate sequence."""
-    if len(tiles) == 1:
+    mask = tiles[0].mask
+    window_size = None
+    if mask == "window":
+        mask = "lower" if pattern.is_causal else "full"
+        window_size = pattern.window_size
+    elif len(tiles) == 1:
         return _single_call(tiles[0])
 
-    mask = tiles[0].mask
     is_reversed = mask == "upper"
     if is_reversed:  # Reversing the queries and keys turns an upper triangle into a lower one.
         mask = "lower"
@@ -192,7 +213,7 @@ def _packed_call(tiles: Sequence[Tile], batch_size: int, device: torch.device) -
     )
     query_rows = _rows_of(queries, device)
     key_rows = _rows_of(keys, device)
-    return KernelCall(query_rows, key_rows, mask, packed)
+    return KernelCall(query_rows, key_rows, mask, packed, window_size)
 
 
 def _rows_of(spans: Sequence[_Span], device: torch.device) -> TokenRows:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import NamedTuple
 
 import torch
@@ -16,8 +17,8 @@ from ._self_check import passes_self_check
 # Maps each result's name to its actual and expected values.
 type Results = dict[str, tuple[Tensor, Tensor]]
 
-# The (query count, key count) of each test sequence, keyed by is_causal. The counts deliberately
-# aren't multiples of any block size.
+# The (query count, key count) of each test sequence, keyed by whether the mask has to be square.
+# The counts deliberately aren't multiples of any block size.
 _TEST_LENGTHS = {True: [(131, 131), (5, 5)], False: [(37, 150), (70, 3)]}
 _RESULT_NAMES = (
     "the output",
@@ -77,19 +78,28 @@ def passes_check(
 def compare_dense(kernel: Kernel, config: _CheckConfig, *, is_causal: bool) -> Results:
     """Run ``kernel`` and the reference on a batch of sequences with one length."""
     lengths = _TEST_LENGTHS[is_causal][:1]
-    return _compare(kernel, config, lengths, batch_size=2, is_causal=is_causal)
+    return _compare(kernel, UNFUSED, config, lengths, batch_size=2, is_causal=is_causal)
 
 
-def compare_packed(config: _CheckConfig, *, is_causal: bool) -> Results:
+def compare_packed(
+    config: _CheckConfig, *, is_causal: bool, window_size: int | None = None
+) -> Results:
     """Run the packed kernel and the reference on sequences with different lengths."""
-    lengths = _TEST_LENGTHS[is_causal]
+    is_square = is_causal or window_size is not None
+    lengths = _TEST_LENGTHS[is_square]
     query_counts, key_counts = zip(*lengths, strict=True)
-    kernel = packed_kernel(PackedLengths.on_device(query_counts, key_counts, config.device))
-    return _compare(kernel, config, lengths, batch_size=1, is_causal=is_causal)
+    packed = PackedLengths.on_device(query_counts, key_counts, config.device)
+    reference = UNFUSED._replace(
+        forward=partial(UNFUSED.forward, window_size=window_size),
+        backward=partial(UNFUSED.backward, window_size=window_size),
+    )
+    kernel = packed_kernel(packed, window_size)
+    return _compare(kernel, reference, config, lengths, batch_size=1, is_causal=is_causal)
 
 
 def _compare(
     kernel: Kernel,
+    reference: Kernel,
     config: _CheckConfig,
     lengths: Sequence[tuple[int, int]],
     *,
@@ -100,7 +110,7 @@ def _compare(
     sequences = [_test_inputs(config, batch_size, queries, keys) for queries, keys in lengths]
     tiles = [_as_tile(x, config) for x in _concatenate(sequences)]
     actual = _run_test(kernel, tiles, config, is_causal=is_causal)
-    expected = [_run_test(UNFUSED, inputs, config, is_causal=is_causal) for inputs in sequences]
+    expected = [_run_test(reference, inputs, config, is_causal=is_causal) for inputs in sequences]
     names = _RESULT_NAMES[: len(actual)]
     results = zip(names, actual, _concatenate(expected), strict=True)
     return {f"{name} with is_causal={is_causal}": (x, y) for name, x, y in results}

@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import accumulate
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -82,10 +82,13 @@ class PackedLengths(NamedTuple):
         )
 
 
-def packed_kernel(lengths: PackedLengths) -> Kernel:
-    """Return a kernel in which each query attends only to the keys of its own sequence."""
-    forward = partial(_packed_forward, lengths)
-    backward = partial(_packed_backward, lengths)
+def packed_kernel(lengths: PackedLengths, window_size: int | None = None) -> Kernel:
+    """Return a kernel in which each query attends only to the keys of its own sequence.
+
+    With a ``window_size``, each sequence must have as many queries as keys.
+    """
+    forward = partial(_packed_forward, lengths, window_size)
+    backward = partial(_packed_backward, lengths, window_size)
     return Kernel("variable-length flash attention", forward, backward)
 
 
@@ -140,7 +143,9 @@ def _flash_backward(
     )
 
 
-def _packed_forward(lengths: PackedLengths, *qkv: Tensor, is_causal: bool, scale: float) -> Tensors:
+def _packed_forward(
+    lengths: PackedLengths, window_size: int | None, *qkv: Tensor, is_causal: bool, scale: float
+) -> Tensors:
     forward, _ = sdpa_operators("packed")
     output, lse, *_ = forward(
         *[tokens_first(x) for x in qkv],
@@ -149,12 +154,13 @@ def _packed_forward(lengths: PackedLengths, *qkv: Tensor, is_causal: bool, scale
         is_causal=is_causal,
         return_debug_mask=False,
         scale=scale,
+        **_window_options(window_size, is_causal=is_causal),
     )
     return as_batch(output), lse.unsqueeze(0)
 
 
 def _packed_backward(
-    lengths: PackedLengths, *tensors: Tensor, is_causal: bool, scale: float
+    lengths: PackedLengths, window_size: int | None, *tensors: Tensor, is_causal: bool, scale: float
 ) -> Tensors:
     _, backward = sdpa_operators("packed")
     *inputs, lse = tensors
@@ -168,8 +174,16 @@ def _packed_backward(
         rng_state=rng_state,
         unused=rng_state.new_empty(()),
         scale=scale,
+        **_window_options(window_size, is_causal=is_causal),
     )
     return [as_batch(grad) for grad in grads]
+
+
+def _window_options(window_size: int | None, *, is_causal: bool) -> dict[str, int]:
+    if window_size is None:
+        return {}
+    others = window_size - 1  # Flash attention doesn't count the token itself.
+    return {"window_size_left": others, "window_size_right": 0 if is_causal else others}
 
 
 def tokens_first(x: Tensor) -> Tensor:
@@ -288,11 +302,11 @@ def _efficient_backward(
 
 
 def _unfused_forward(
-    query: Tensor, key: Tensor, value: Tensor, *, is_causal: bool, scale: float
+    query: Tensor, key: Tensor, value: Tensor, *, scale: float, **mask: Any
 ) -> Tensors:
     outputs = []
     lses = []
-    for _, scores in _chunked_scores(query * scale, key, is_causal=is_causal):
+    for _, scores in _chunked_scores(query * scale, key, **mask):
         outputs.append(scores.softmax(dim=3) @ value)
         lses.append(scores.logsumexp(dim=3))
     output = torch.cat(outputs, dim=2)
@@ -308,8 +322,8 @@ def _unfused_backward(
     output: Tensor,
     lse: Tensor,
     *,
-    is_causal: bool,
     scale: float,
+    **mask: Any,
 ) -> Tensors:
     grad_query = torch.zeros_like(query)
     grad_key = torch.zeros_like(key)
@@ -317,7 +331,7 @@ def _unfused_backward(
     # Softmax's backward subtracts the weighted mean of grad_weights over all keys, including the
     # keys in other tiles. That mean is equal to grad @ output.
     mean_grad_weight = (grad * output).sum(dim=3, keepdim=True)
-    for rows, scores in _chunked_scores(query * scale, key, is_causal=is_causal):
+    for rows, scores in _chunked_scores(query * scale, key, **mask):
         rows_query = query[:, :, rows]
         rows_grad = grad[:, :, rows]
         rows_lse = lse[:, :, rows, None]
@@ -333,7 +347,7 @@ def _unfused_backward(
 
 
 def _chunked_scores(
-    query: Tensor, key: Tensor, *, is_causal: bool
+    query: Tensor, key: Tensor, *, is_causal: bool, window_size: int | None = None
 ) -> Iterator[tuple[slice, Tensor]]:
     """Yield a slice for each chunk of queries, along with the chunk's scores against all keys."""
     for start in range(0, query.size(2), _QUERY_CHUNK):
@@ -343,6 +357,10 @@ def _chunked_scores(
             future = scores.new_ones(scores.shape[2:], dtype=torch.bool)
             future = future.triu(diagonal=start + 1)  # Row i of the chunk is query start + i.
             scores.masked_fill_(future, -torch.inf)
+        if window_size is not None:  # Only the self-check needs this.
+            inside = scores.new_ones(scores.shape[2:], dtype=torch.bool)
+            inside = inside.tril(start + window_size - 1).triu(start - window_size + 1)
+            scores.masked_fill_(~inside, -torch.inf)
         yield rows, scores
 
 

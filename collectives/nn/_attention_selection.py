@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
+from itertools import chain
 
 import torch
 from torch import Tensor
@@ -11,6 +12,7 @@ from torch.nn.attention import SDPBackend
 
 from .._utils.capture import is_capturing
 from .._utils.torch_internals import sdpa_backend
+from ._attention_calls import Schedule, plan_calls
 from ._attention_checks import compare_dense, compare_packed, passes_check
 from ._attention_kernels import CPU_FLASH, CUDNN, EFFICIENT, FLASH, UNFUSED, Kernel
 from ._attention_tiles import MaskPattern
@@ -21,6 +23,26 @@ _MIN_CUDNN_LENGTH = 4
 # On Hopper, earlier versions of cuDNN can return a NaN query gradient for an unmasked tile with 64
 # modulo 128 keys (https://github.com/pytorch/pytorch/issues/196678).
 _CUDNN_WITHOUT_NAN = 92600
+_TEST_WINDOW = 37  # Shorter than one of the self-check's sequences, and longer than the other.
+
+
+def plan_kernels(
+    pattern: MaskPattern, query: Tensor, key: Tensor, value: Tensor
+) -> tuple[Kernel, Schedule]:
+    """Return the kernel to use for a mask, and its calls. This doesn't read the tensors' values."""
+    has_one_tile_per_hop = pattern.documents is None and pattern.window_size is None
+    # cuDNN compiles a plan for each new shape, and with documents, tile shapes change on every
+    # step.
+    allows_cudnn = has_one_tile_per_hop and _suits_cudnn(pattern, query)
+    kernel = select_kernel(query, key, value, allows_cudnn=allows_cudnn)
+    stream = None
+    if not has_one_tile_per_hop and _can_pack(kernel, query, key, value):
+        stream = torch.cuda.current_stream(query.device)
+        if pattern.window_size is not None:
+            compare = partial(compare_packed, window_size=_TEST_WINDOW)
+            works = passes_check("sliding-window flash attention", compare, query, key, value)
+            pattern = pattern._replace(has_window_kernel=works)
+    return kernel, plan_calls(pattern, len(query), stream)
 
 
 def select_kernel(query: Tensor, key: Tensor, value: Tensor, *, allows_cudnn: bool) -> Kernel:
@@ -42,18 +64,18 @@ def select_kernel(query: Tensor, key: Tensor, value: Tensor, *, allows_cudnn: bo
     return UNFUSED
 
 
-def suits_cudnn(pattern: MaskPattern, query: Tensor) -> bool:
+def _suits_cudnn(pattern: MaskPattern, query: Tensor) -> bool:
     """Return whether cuDNN can compute all the tiles for a mask without documents or a window."""
     if not query.is_cuda or min(query.size(2), *pattern.lengths) < _MIN_CUDNN_LENGTH:
         return False
-    key_counts = list(pattern.lengths)
-    if pattern.zigzag:  # A tile may only have the keys in the first half of a shard.
-        key_counts += [(length + 1) // 2 for length in pattern.lengths]
-    risks_nan = any(count % 128 == 64 for count in key_counts)
-    return not risks_nan or (cudnn.version() or 0) >= _CUDNN_WITHOUT_NAN
+    if (cudnn.version() or 0) >= _CUDNN_WITHOUT_NAN:
+        return True
+    # A tile has the keys of an entire shard, or of one of its segments.
+    key_counts = [*pattern.lengths, *map(len, chain(*pattern.shards))]
+    return all(count % 128 != 64 for count in key_counts)
 
 
-def can_pack(kernel: Kernel, query: Tensor, key: Tensor, value: Tensor) -> bool:
+def _can_pack(kernel: Kernel, query: Tensor, key: Tensor, value: Tensor) -> bool:
     """Return whether ``packed_kernel`` can be used alongside ``kernel``."""
     if kernel is not FLASH:
         return False

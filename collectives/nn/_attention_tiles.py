@@ -17,35 +17,53 @@ and 7. Its queries need one triangle for its own keys and one rectangle for rank
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from functools import lru_cache
 from typing import Literal, NamedTuple
 
+import numpy as np
 from torch import Tensor
 
-type TileMask = Literal["full", "lower", "upper"]
+type TileMask = Literal["full", "lower", "upper", "window"]
+# The global positions of each rank's tokens, in the order in which it stores them.
+type Shards = tuple[tuple[range, ...], ...]
 # Run-length encoded IDs, as (ID, length) pairs. E.g. 5, 5, 5, -1 becomes (5, 3), (-1, 1).
 type Runs = tuple[tuple[int, int], ...]
 type Documents = tuple[Runs, ...]  # The runs of each sample.
+
+_CACHED_SHARDS = 16
 
 
 class MaskPattern(NamedTuple):
     """Everything that determines one rank's tiles. See ``ring_attention`` for the options.
 
     Attributes:
-        lengths: The number of keys at each position on the ring.
+        shards: The keys at each position on the ring.
         position: The ring position of the rank that owns the queries.
         documents: The documents in the full sequence, or None if each sample is a single document.
         padding_attends: Whether padding tokens still attend to other tokens. If so, ``documents``
             only masks keys, like ``attention_mask`` in transformers.
+        has_window_kernel: Whether a kernel can compute a "window" tile, which is a square on the
+            diagonal with the entire band in it.
     """
 
-    lengths: tuple[int, ...]
+    shards: Shards
     position: int
     is_causal: bool = False
     window_size: int | None = None
-    zigzag: bool = False
     documents: Documents | None = None
     padding_attends: bool = False
+    has_window_kernel: bool = False
+
+    @property
+    def lengths(self) -> list[int]:
+        """The number of keys at each position on the ring."""
+        return [sum(map(len, shard)) for shard in self.shards]
+
+    def band(self) -> tuple[int, int]:
+        """Return how many keys a query can attend to on its left and right, besides its own."""
+        left = sum(self.lengths) if self.window_size is None else self.window_size - 1
+        return left, 0 if self.is_causal else left
 
 
 class Tile(NamedTuple):
@@ -100,10 +118,10 @@ def find_documents(document_ids: Tensor) -> Documents:
 
 def in_global_order(shards: Sequence[Tensor], *, zigzag: bool) -> Tensor:
     """Reassemble the original sequence from shards of shape ``(batch_size, length)``."""
-    lengths = [shard.size(1) for shard in shards]
+    lengths = tuple(shard.size(1) for shard in shards)
     batch_size = len(shards[0])
     sequence = shards[0].new_empty(batch_size, sum(lengths))
-    segments_by_shard = _shard_segments(lengths, zigzag=zigzag)
+    segments_by_shard = map(as_segments, locate_shards(lengths, zigzag=zigzag))
     for shard, segments in zip(shards, segments_by_shard, strict=True):
         for segment in segments:
             positions = segment.positions
@@ -120,9 +138,10 @@ def plan_tiles(pattern: MaskPattern) -> list[list[Tile]]:
         # This is the only case where the number of queries may differ from the number of keys.
         everything = slice(None)
         full_tile = Tile(batch=everything, queries=everything, keys=everything, mask="full")
-        return [[full_tile] for _ in pattern.lengths]
+        return [[full_tile] for _ in pattern.shards]
 
-    shards = _shard_segments(pattern.lengths, zigzag=pattern.zigzag)
+    shards = list(map(as_segments, pattern.shards))
+    band = pattern.band()
     tiles: list[list[Tile]] = [[] for _ in shards]
     for document in _locate_documents(pattern):
         queries = shards[pattern.position]
@@ -132,44 +151,74 @@ def plan_tiles(pattern: MaskPattern) -> list[list[Tile]]:
             continue
         for source, shard in enumerate(shards):
             keys = _within(document.spans, shard)
-            for tile in _cover(pattern, document.batch, queries, keys):
+            for tile in _cover(pattern, band, document.batch, queries, keys):
                 _append_joined(tiles[source], tile)
     return tiles
+
+
+def count_hops(pattern: MaskPattern) -> list[int]:
+    """Return how many hops each block of keys makes until no later rank can attend to it."""
+    size = len(pattern.shards)
+    left, right = pattern.band()
+    if pattern.documents is None and pattern.window_size is None and not pattern.is_causal:
+        return [size - 1] * size
+    # With padding_attends, any query may attend to any document.
+    documents = _locate_documents(
+        pattern._replace(documents=None) if pattern.padding_attends else pattern
+    )
+    extents = [(spans[0].start, spans[-1].stop) for _, spans in documents]
+    starts, stops = np.array(extents, dtype=np.int64).reshape(-1, 2).T
+    counts = []
+    for source, shard in enumerate(pattern.shards):
+        readers = []  # For each segment of keys, a range that covers all queries that need it.
+        for keys in shard:
+            overlaps = (starts < keys.stop) & (stops > keys.start)
+            if overlaps.any():
+                start = max(keys.start - right, int(starts[overlaps].min()))
+                stop = min(keys.stop + left, int(stops[overlaps].max()))
+                readers.append(range(start, stop))
+        hops = size - 1
+        while hops and not _within(readers, as_segments(pattern.shards[(source + hops) % size])):
+            hops -= 1
+        counts.append(hops)
+    return counts
 
 
 # ---- locating tokens -----------------------------------------------------------------------------
 
 
-def _shard_segments(lengths: Sequence[int], *, zigzag: bool) -> list[list[Segment]]:
+@lru_cache(maxsize=_CACHED_SHARDS)
+def locate_shards(lengths: tuple[int, ...], *, zigzag: bool) -> Shards:
     """Locate each rank's shard in the sequence.
 
     In zigzag order, the ranks take turns. Each takes the *head* of its shard from the front of the
-    remaining sequence and the *tail* from the back. For shard lengths 4 and 3, the segments are::
+    remaining sequence and the *tail* from the back.
 
-        rank   head                    tail
-        0      range(0, 2), offset 0   range(5, 7), offset 3
-        1      range(2, 4), offset 2   range(4, 5), offset 2
+    Example:
+        >>> locate_shards((4, 3), zigzag=True)
+        ((range(0, 2), range(5, 7)), (range(2, 4), range(4, 5)))
     """
     shards = []
     front = 0
     back = sum(lengths)
     for length in lengths:
-        head_length = length
-        if zigzag:
-            head_length = (length + 1) // 2
-        tail_length = length - head_length
+        head_length = (length + 1) // 2 if zigzag else length
+        head = range(front, front + head_length)
+        tail = range(back - (length - head_length), back)
+        shards.append(tuple(filter(None, (head, tail))))
+        front = head.stop
+        back = tail.start
+    return tuple(shards)
 
-        segments = []
-        if head_length:
-            head = range(front, front + head_length)
-            segments.append(Segment(head, offset=front))
-        if tail_length:
-            tail = range(back - tail_length, back)
-            segments.append(Segment(tail, offset=back - length))
-        shards.append(segments)
-        front += head_length
-        back -= tail_length
-    return shards
+
+def as_segments(shard: Sequence[range]) -> list[Segment]:
+    """Add each range's location within its shard."""
+    segments = []
+    index = 0
+    for positions in shard:
+        segments.append(Segment(positions, offset=positions.start - index))
+        index += len(positions)
+    return segments
 
 
 def _locate_documents(pattern: MaskPattern) -> Iterator[_Document]:
@@ -216,20 +265,21 @@ def _within(spans: Sequence[range], segments: Sequence[Segment]) -> list[Segment
 
 
 def _cover(
-    pattern: MaskPattern, batch: slice, queries: Sequence[Segment], keys: Sequence[Segment]
+    pattern: MaskPattern,
+    band: tuple[int, int],
+    batch: slice,
+    queries: Sequence[Segment],
+    keys: Sequence[Segment],
 ) -> Iterator[Tile]:
     """Yield the tiles that cover one document's queries and keys."""
-    # The number of keys a query attends to on its left and on its right, not counting its own.
-    left = sum(pattern.lengths)
-    if pattern.window_size is not None:
-        left = pattern.window_size - 1
-    right = left
-    if pattern.is_causal:
-        right = 0
-
+    left, right = band
     for key_segment in keys:
         for query_segment in queries:
-            pieces = _band(query_segment.positions, key_segment.positions, left=left, right=right)
+            rows = query_segment.positions
+            columns = key_segment.positions
+            pieces: Iterable[_GlobalTile] = _band(rows, columns, left=left, right=right)
+            if pattern.has_window_kernel and rows == columns:
+                pieces = [_GlobalTile(rows, columns, "window")]
             for piece in pieces:
                 if not piece.queries or not piece.keys:
                     continue

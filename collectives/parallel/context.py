@@ -10,7 +10,7 @@ from torch import Tensor, nn
 
 from .. import Exchange
 from ..errors import ArgumentError
-from ._core import disable_compile, pickled_class, rank_error
+from ._core import Method, disable_compile, pickled_class, rank_error
 from .axes import Axis, as_axes
 from .consistency import comparable_inputs
 from .conversion import Attachment, find_conversions
@@ -19,7 +19,7 @@ from .huggingface.fused_loss import check_fusable, fuse_loss
 from .huggingface.hub_kernels import guard_kernels
 from .huggingface.model import convert_model
 from .huggingface.recognize import find_embedding, unwrap_peft
-from .huggingface.state import Method, TextConversion
+from .huggingface.state import TextConversion
 from .huggingface.trl_head import intercept_trl_head
 from .overrides import Override
 from .sequence import SequenceConversion
@@ -64,11 +64,10 @@ def context_parallel[M: nn.Module](
         axis: The mesh axis to shard sequences along. You can omit it if the topology has only one
             axis. If you pass two axes, keys and values go around a ring along the first, and the
             heads are divided along the second.
-        method: The attention algorithm for a transformers text model. "ring" passes keys and values
-            from rank to rank. "ulysses" gives each rank the full sequence for a subset of the heads
-            and runs the model's own attention function. "auto" uses ring attention whenever it can
-            reproduce that function, i.e. when the model uses SDPA, has no attention dropout, and
-            only needs causal, padding, document or sliding-window masking.
+        method: The attention algorithm for a transformers text model, as in
+            :func:`~collectives.nn.ring_attention`. Its code runs if the model uses SDPA, has no
+            attention dropout, and only needs causal, padding, document or sliding-window masking.
+            Otherwise, each rank runs the model's own attention function on some of the heads.
         embedding: The submodule that embeds the tokens as ``(batch_size, seq_len, features)``. Its
             output is sharded, and the rest of the model runs on sharded tensors. Attention stays
             sharded if it uses ``scaled_dot_product_attention``.

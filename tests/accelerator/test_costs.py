@@ -272,7 +272,7 @@ def test_messages_along_an_axis_are_sent_on_its_communicator() -> None:
 @accelerator.ranks(8, timeout=240)
 def test_memory_of_the_mesh_in_the_guide() -> None:
     mesh = Exchange(Mesh((2, 4), axes=("data", "context")), RawDDPAdapter())
-    x = torch.randn(2, 2, 8, 8, device=mesh.device, requires_grad=True)
+    x = torch.randn(2, 4, 8, 8, device=mesh.device, requires_grad=True)
     features = ring_attention(x, x, x, mesh, axis="context").flatten(1)
     loss = ClipLoss(mesh, axis="data")(features, features.flip(1), 10.0)
     _ = mesh.all_reduce(loss.detach())
@@ -280,7 +280,8 @@ def test_memory_of_the_mesh_in_the_guide() -> None:
 
     _, *ours = cuda_emulator.communicators()
     mib_by_size = {c.size: c.memory // 2**20 for c in ours}
-    shown = [int(row[-1]) for row in docs.table("docs/gpus.md", "Communicator memory usage")[-3:]]
+    rows = docs.table("docs/gpus.md", "Communicator memory usage")[-3:]
+    shown = [int(row[-1].replace(",", "")) for row in rows]
     assert shown == [mib_by_size[size] for size in (4, 2, 8)]
 
 

@@ -107,17 +107,24 @@ def test_very_negative_scores_with_a_cudnn_that_returns_nan(
 @pytest.mark.slow
 @pytest.mark.emulator
 @pytest.mark.parametrize(
-    ("version", "seq_len", "kernel"),
-    [(92500, 256, "flash"), (92500, 264, "cudnn"), (92600, 256, "cudnn")],
+    ("version", "method", "seq_len", "kernel"),
+    [
+        (92500, "ring", 256, "flash"),
+        (92500, "ring", 264, "cudnn"),
+        (92600, "ring", 256, "cudnn"),
+        (92500, "ulysses", 192, "flash"),
+        (92500, "ulysses", 256, "cudnn"),
+    ],
 )
 @accelerator.ranks(2)
 def test_cudnn_is_only_avoided_where_it_can_return_nan(
-    version: int, seq_len: int, kernel: str, monkeypatch: pytest.MonkeyPatch
+    version: int, method: str, seq_len: int, kernel: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(torch.backends.cudnn, "version", lambda: version)
     exchange = Exchange(Ring, RawDDPAdapter())
     with prefer_cudnn():
-        operators = check_on_cuda(exchange, cuda_inputs(torch.bfloat16, seq_len), **CAUSAL)
+        inputs = cuda_inputs(torch.bfloat16, seq_len)
+        operators = check_on_cuda(exchange, inputs, method=method, **CAUSAL)
     assert set(operators.backward_kernels()) == {kernel}
 
 

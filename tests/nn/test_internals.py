@@ -24,7 +24,14 @@ from collectives.nn import _self_check as self_check
 from collectives.nn import gradient_cache
 from collectives.nn._attention_calls import _find_packs, plan_calls
 from collectives.nn._attention_selection import select_kernel
-from collectives.nn._attention_tiles import MaskPattern, Tile, find_documents, plan_tiles
+from collectives.nn._attention_tiles import (
+    MaskPattern,
+    Tile,
+    count_hops,
+    find_documents,
+    locate_shards,
+    plan_tiles,
+)
 from tests.support import accelerator
 from tests.support.attention import (
     CAUSAL,
@@ -56,9 +63,12 @@ def test_tiles_cover_each_unmasked_pair_once_and_nothing_else() -> None:
         positions, rank = shard_positions(seq_len, size, **options), rng.randrange(size)
         documents = None if document_ids is None else find_documents(document_ids)
         lengths = tuple(len(x) for x in positions)
-        plan = plan_tiles(MaskPattern(lengths, rank, documents=documents, **options))
         mask = dense_mask(seq_len, document_ids, **options)[:, positions[rank]].float()
-        for keys, tiles in zip(positions, plan, strict=True):
+        shards = locate_shards(lengths, zigzag=options.pop("zigzag"))
+        pattern = MaskPattern(shards, rank, documents=documents, **options)
+        plan, hops = plan_tiles(pattern), count_hops(pattern)
+        for source, (keys, tiles) in enumerate(zip(positions, plan, strict=True)):
+            assert not tiles or (rank - source) % size <= hops[source]
             remaining = mask[:, :, keys]
             for tile in tiles:
                 region = remaining[tile.batch, tile.queries, tile.keys]
@@ -74,7 +84,7 @@ def test_tiles_cover_each_unmasked_pair_once_and_nothing_else() -> None:
 def test_causal_zigzag_has_one_tile_per_hop(size: int, seq_len: int) -> None:
     lengths = tuple(len(x) for x in shard_positions(seq_len, size, zigzag=True))
     for rank in range(size):
-        plan = plan_tiles(MaskPattern(lengths, rank, is_causal=True, zigzag=True))
+        plan = plan_tiles(MaskPattern(locate_shards(lengths, zigzag=True), rank, is_causal=True))
         assert [len(tiles) for tiles in plan] == [1] * size
         shard = slice(0, lengths[rank])
         assert plan[rank] == [Tile(slice(None), shard, shard, "lower")]
@@ -89,7 +99,7 @@ def test_half_precision_is_unbiased_and_close_to_torch(
 ) -> None:
     """Without upcasting, the CPU kernel rounds each tile as CUDA's fused kernels do."""
     monkeypatch.setattr(
-        "collectives.nn.attention.select_kernel",
+        "collectives.nn._attention_selection.select_kernel",
         lambda *qkv, **options: select_kernel(*qkv, **options)._replace(upcast=upcast),
     )
     inputs = [x.to(dtype) for x in make_inputs(192)]
@@ -183,15 +193,15 @@ def test_unfused_kernel_uses_memory_linear_in_the_sequence_length() -> None:
 
 @accelerator.ranks(1, group=False)
 def test_a_packed_call_has_a_limited_number_of_sequences() -> None:
-    pattern = MaskPattern(lengths=(1024,), position=0, is_causal=True, window_size=2)
-    (calls,) = plan_calls(pattern, 3, torch.cuda.current_stream())
+    pattern = MaskPattern(((range(1024),),), position=0, is_causal=True, window_size=2)
+    (calls,) = plan_calls(pattern, 3, torch.cuda.current_stream()).calls
     counts = [len(call.packed.query_bounds) - 1 for call in calls if call.packed is not None]
     assert 100 < max(counts) <= 128
 
 
 def test_tiles_of_a_pack_have_one_mask_and_do_not_overlap() -> None:
     """A packed call runs only on GPUs, but its plan is made on the host."""
-    pattern = MaskPattern(lengths=(1024,), position=0, is_causal=True, window_size=2)
+    pattern = MaskPattern(((range(1024),),), position=0, is_causal=True, window_size=2)
     (tiles,) = plan_tiles(pattern)
     packs = _find_packs(tiles, batch_size=1, max_sequences=100)
     assert sum(map(len, packs)) == len(tiles)

@@ -80,7 +80,8 @@ def sharded_if_converted(model: Any, x: Tensor) -> Tensor:
 def documented_architectures() -> dict[str, str]:
     """Map each model type in the guide's table to how its tokens are mixed."""
     guide = Path(__file__).parents[2] / "docs/parallel/context_parallel.md"
-    pattern = r"^\| (ring|Ulysses|by heads|sharded tensors) \| ([\w, ]*) \|$"
+    results = "`ring_attention`|their own attention|by heads|sharded tensors"
+    pattern = rf"^\| ({results}) \| ([\w, ]*) \|$"
     rows = re.findall(pattern, guide.read_text("utf-8"), re.MULTILINE)
     assert len(rows) > 3
     return {name: result for result, names in rows for name in names.split(", ")}

@@ -696,6 +696,7 @@ TABLE: dict[str, Row] = {
         "is_causal": [Error(True, OPTIONS)], "zigzag": [Error(True, OPTIONS)],
         "window_size": [Error(2, OPTIONS)], "scale": [Error(1, OPTIONS)], "shapes": SAME,
         "document_ids": [Error(lambda inputs: inputs.integers(1, 4).cpu(), "document_ids")],
+        "method": [Error("ring", OPTIONS), Error("ulysses", OPTIONS)],
     }),
     "nn.SigLipLoss": loss_row({}, {}, is_sigmoid=True),
     "nn.ClipLoss": loss_row(

@@ -10,15 +10,17 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from copy import copy
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
+from itertools import pairwise
 from typing import Any, NamedTuple
 
+import numpy as np
 from torch import Tensor, nn
 
-from .._core import RingSequence, autocast_inputs, rank_error
+from .._core import Group, RingSequence, autocast_inputs, rank_error
 from ..sharded import ShardedTensor
-from ..sharded.layout import Layout, Split, overlay
+from ..sharded.layout import Layout, Split
 from ..sharded.local import assemble, localize
 from ..sharded.local_map import map_heads
 from ..torch_internals import disable_subclass_functions
@@ -145,9 +147,9 @@ def output_layout(layout: Layout) -> Layout:
 
 
 def uses_ring(call: AttentionCall, qkv: Projections, recipe: MaskRecipe) -> bool:
-    """Return whether to use ring attention rather than Ulysses.
+    """Return whether to use ``ring_attention``'s code, with any of its methods.
 
-    Ring attention reimplements SDPA, while Ulysses runs the model's own attention function.
+    That code reimplements SDPA. Otherwise, we run the model's own function on some of the heads.
     """
     obstacle = _obstacle_to_ring(call, qkv, recipe)
     if obstacle is None:
@@ -197,45 +199,45 @@ def _agrees_with_band(call: AttentionCall, qkv: Projections, band: Band) -> bool
 
 
 def attend_on_ring(call: AttentionCall, qkv: Projections, recipe: MaskRecipe) -> Tensor:
-    """Run ring attention on local tensors. If there's a second axis, split the heads along it."""
+    """Run ``ring_attention``'s code on local tensors."""
     conversion = recipe.conversion
     band = recipe.band
     assert band is not None
     split = conversion.layout(recipe.seq_len, dim=-2).splits[-2]
-    split_by_group = {factor.group: factor for factor in split.factors()}
-    ring = split_by_group.pop(conversion.ring_group)
     sequence = RingSequence(
         conversion.exchange,
-        ring.group,
-        lengths=ring.counts,
+        split.group,
+        lengths=split.counts,
+        method=conversion.method,
         zigzag=True,
         documents=recipe.documents,
         padding_attends=band.has_padding,
     )
-    attend = partial(
-        sequence.attend,
-        is_causal=band.is_causal,
-        window_size=band.window_size,
-        scale=call.options.get("scaling"),
+    if split.group != conversion.ring_group:
+        sequence = _on_two_axes(sequence, split, conversion.ring_group)
+    scale = call.options.get("scaling")
+    output = sequence.attend(
+        *qkv, is_causal=band.is_causal, window_size=band.window_size, scale=scale
     )
-    if not split_by_group:
-        output = attend(*qkv)
-        return output.transpose(1, 2).contiguous()
-
-    (second_axis,) = split_by_group.values()
-    layout = Layout(conversion.exchange, {-2: _split_within_position(ring, second_axis)})
-    sharded_qkv = qkv.map(lambda x: assemble(x, layout, like=x))
-    output = map_heads(attend, in_dims=1, out_dims=1)(*sharded_qkv)
-    with disable_subclass_functions():
-        output = localize(output, layout)
-        return output.transpose(1, 2).contiguous()
+    return output.transpose(1, 2).contiguous()
 
 
-def _split_within_position(ring: Split, second_axis: Split) -> Split:
-    """Return how the tokens at this rank's ring position are split along the second axis."""
-    lengths, (ring_owners, owners) = overlay([ring, second_axis])
-    is_local = ring_owners == ring.group.position
-    return Split(second_axis.group, owners[is_local], lengths[is_local])
+def _on_two_axes(sequence: RingSequence, split: Split, ring: Group) -> RingSequence:
+    """Run the ring along one of the split's axes, and split the heads along the other."""
+    group = split.group
+    positions = np.arange(len(group.ranks)).reshape(group.shape)
+    if ring.axes[0] != group.axes[0]:  # The ranks that split the heads have to be consecutive.
+        positions = positions.T
+    order = positions.ravel().tolist()
+    shards: dict[int, tuple[range, ...]] = dict.fromkeys(order, ())
+    for owner, bounds in zip(split.owners.tolist(), pairwise(split.bounds.tolist()), strict=True):
+        shards[owner] += (range(*bounds),)
+    ranks = tuple(group.ranks[position] for position in order)
+    return sequence._replace(
+        group=replace(group, ranks=ranks, position=order.index(group.position)),
+        method=positions.shape[1],
+        shards=tuple(shards.values()),
+    )
 
 
 def attend_by_heads(call: AttentionCall, qkv: Projections, recipe: MaskRecipe) -> Tensor:

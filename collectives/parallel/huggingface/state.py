@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Literal, NamedTuple, cast
+from typing import TYPE_CHECKING, NamedTuple, cast
 
 from torch import Tensor, nn
 
 from ... import Exchange
-from .._core import disable_compile, pickled_class
+from .._core import Method, disable_compile, pickled_class
 from ..axes import Axis
 from ..conversion import AttachedForward
 from ..sequence import SequenceConversion
@@ -19,9 +19,6 @@ from .trl_head import intercept_trl_head
 
 if TYPE_CHECKING:
     from transformers import PreTrainedModel
-
-
-type Method = Literal["auto", "ring", "ulysses"]
 
 
 @pickled_class("parallel.token_arguments")

@@ -63,9 +63,10 @@ def test_architecture_behaves_as_documented(model_type: str, result: str) -> Non
         return
     with gather_debug_mode("error", 2048):
         assert sharding_error(model, BATCHES) < 1e-5
-        if result == "ring":
+        if result == "`ring_attention`":
             assert sharding_error(model, BATCHES[:1], method="ring") < 1e-5
-        elif result == "Ulysses":
+            assert sharding_error(model, BATCHES[-1:], method="ulysses") < 1e-5
+        elif result == "their own attention":
             with pytest.raises(ArgumentError, match="ring attention cannot reproduce"):
                 sharding_error(model, BATCHES, method="ring")
 

@@ -4,7 +4,7 @@ Entries in ``tests.support.operations.OPERATIONS`` don't need a class here, beca
 covers them.
 """
 
-# ruff: noqa: ARG002, ARG003 - All entries have the same signatures.
+# ruff: noqa: ARG002 - All entries have the same signatures.
 
 from __future__ import annotations
 
@@ -661,6 +661,7 @@ class ScanStates(Operation):
         return [state]
 
 
+@dataclass
 class RingAttention(Operation):
     """Ring attention, with the two inputs as the queries and keys.
 
@@ -670,14 +671,18 @@ class RingAttention(Operation):
 
     apis = ("exchange",)
     takes = "pair"
+    method: Any = field(default="auto", kw_only=True)
 
     @classmethod
     def generate(cls, choose: Choices, grid: Grid) -> Self:
-        return cls(grid._replace(periodic=(True,) * len(grid.shape)), (ROWS,) * len(grid.ranks))
+        periodic = grid._replace(periodic=(True,) * len(grid.shape))
+        method = choose.one_of(["auto", "ring", "ulysses"])
+        return cls(periodic, (ROWS,) * len(grid.ranks), method=method)
 
     def call(self, api: Exchange, rank: int, tree: Any, **options: Any) -> Any:
         query, key = (x.nan_to_num()[None, None] for x in tree)
-        return [ring_attention(query, key, key.sin(), api, **self.where(api))[0, 0]] * 2
+        output = ring_attention(query, key, key.sin(), api, method=self.method, **self.where(api))
+        return [output[0, 0]] * 2
 
     def reference(self, xs: Sequence[Tensors], rank: int) -> Sequence[Tensors]:
         queries, keys = zip(*xs, strict=True)

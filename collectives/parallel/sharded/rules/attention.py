@@ -1,9 +1,8 @@
 """The rule for ``scaled_dot_product_attention``. The queries always stay sharded.
 
-Where possible, we pass the keys and values around a ring. Ring attention doesn't support dropout or
-masks that vary by query. In those cases, if the mask is a per-head bias (as in T5), the ranks
-switch from sharding tokens to sharding heads, like DeepSpeed-Ulysses. Otherwise, each rank gathers
-the keys and values.
+Where possible, we run the same code as ``ring_attention``. That doesn't support dropout or masks
+that vary by query. In those cases, if the mask is a per-head bias (as in T5), each rank calls SDPA
+on some of the heads. Otherwise, each rank gathers the keys and values.
 """
 
 from __future__ import annotations
@@ -14,7 +13,7 @@ import torch
 import torch.nn.functional as F  # noqa: N812 - the conventional alias
 from torch import Tensor
 
-from ..._core import RingSequence, autocast_inputs
+from ..._core import Method, RingSequence, autocast_inputs
 from ..dispatch import Function, function_rule, require
 from ..generators import seed_shard
 from ..layout import Layout, Split
@@ -254,7 +253,9 @@ def _on_ring(call: _Attention) -> Tensor:
         is_masked = localize(has_keys & ~is_visible, key_layout)
         query, key, value = _with_mask_features(query, key, value, is_masked, call.scale)
 
-    ring = RingSequence(layout.exchange, key_split.group, key_split.counts, zigzag=is_zigzag)
+    has_query_per_key = layout.splits[_TOKENS].counts == key_split.counts
+    method: Method = "auto" if has_query_per_key else "ring"
+    ring = RingSequence(layout.exchange, key_split.group, key_split.counts, method, is_zigzag)
     inputs = [_with_one_batch_dim(x) for x in (query, key, value)]
     y = ring.attend(*inputs, is_causal=call.is_causal, scale=call.scale)
     leading_shape = query.shape[:_FEATURES]

@@ -86,6 +86,7 @@ def _wait_for_ddp_constructor() -> None:
 # Tensors have shape (batch, heads, seq_len, head_dim). The function signatures match ATen's.
 
 _UNUSED = torch.empty(0)
+_WINDOW = ("window_size_left", "window_size_right")
 _LSE_ALIGNMENT = 32  # The memory-efficient kernel pads the log-sum-exp to a multiple of this.
 
 
@@ -100,6 +101,7 @@ class Attention:
         dropout_p: Must be zero.
         diagonal: The last unmasked diagonal of the score matrix, or None for no mask.
         scale: The scaling factor for the scores. Defaults to ``head_dim ** -0.5``.
+        first_diagonal: The first unmasked diagonal, if there's a sliding window.
     """
 
     def __init__(
@@ -112,6 +114,7 @@ class Attention:
         dropout_p: float,
         diagonal: int | None,
         scale: float | None,
+        first_diagonal: int | None = None,
     ) -> None:
         if dropout_p:
             raise NotImplementedError("emulator: fused attention with dropout is not emulated")
@@ -127,6 +130,9 @@ class Attention:
         if diagonal is not None:
             future = torch.ones_like(self._scores, dtype=torch.bool).triu(diagonal + 1)
             self._scores.masked_fill_(future, -torch.inf)
+        if first_diagonal is not None:
+            past = torch.ones_like(self._scores, dtype=torch.bool).tril(first_diagonal - 1)
+            self._scores.masked_fill_(past, -torch.inf)
 
     def forward(self) -> tuple[Tensor, Tensor]:
         """Return the output and the log-sum-exp. Both are zero for fully masked queries."""
@@ -189,7 +195,7 @@ def _packed_sequences(
     """
     query, key, value = qkv
     query_bounds, key_bounds, max_queries, max_keys, dropout_p, is_causal = layout
-    if query_bounds is None or options.keys() - {"scale"}:
+    if query_bounds is None or options.keys() - {"scale", *_WINDOW}:
         raise NotImplementedError("emulator: only plain variable-length attention is emulated")
     for bounds, x, longest in [(query_bounds, query, max_queries), (key_bounds, key, max_keys)]:
         lengths = bounds.diff()
@@ -207,9 +213,16 @@ def _packed_sequences(
         rows = slice(*query_range)
         columns = slice(*key_range)
         inputs = [_as_batch(x) for x in (query[rows], key[columns], value[columns])]
-        diagonal = inputs[1].size(2) - inputs[0].size(2) if is_causal else None
-        scale = options.get("scale")
-        yield rows, Attention(*inputs, dropout_p=dropout_p, diagonal=diagonal, scale=scale)
+        # Like the causal mask, a window is aligned with the last query. -1 means no limit.
+        shift = inputs[1].size(2) - inputs[0].size(2)
+        left, right = (options.get(name, -1) for name in _WINDOW)
+        if is_causal:
+            right = 0
+        mask = {
+            "first_diagonal": None if left < 0 else shift - left,
+            "diagonal": None if right < 0 else shift + right,
+        }
+        yield rows, Attention(*inputs, dropout_p=dropout_p, scale=options.get("scale"), **mask)
 
 
 def _as_batch(x: Tensor) -> Tensor:
