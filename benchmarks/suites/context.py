@@ -231,10 +231,8 @@ def _timed_jobs() -> list[Job]:
             jobs.append(Job("plain", ranks=1, seq_len=seq_len))
         jobs.append(Job("chunked", ranks=1, seq_len=seq_len))
         jobs += [Job("ring", ranks, seq_len) for ranks in world_sizes]
-        if on_gpus():
+        if on_gpus():  # On CPUs, these rows would take minutes.
             jobs += [Job("ulysses", ranks, seq_len) for ranks in world_sizes]
-        elif seq_len == sizes.seq_lens[0]:  # On CPUs, any more rows would take minutes.
-            jobs.append(Job("ulysses", ranks=2, seq_len=seq_len))
     return jobs
 
 
@@ -294,7 +292,6 @@ def _describe_steps() -> str:
             " single process only uses one, so **the multi-rank runs are faster because they have"
             " more cores.** CPU time is per rank."
         )
-        baseline += " Ulysses attention can't split this model's 9 heads evenly across 2 ranks."
     return f"{setup}\n\n{baseline}"
 
 

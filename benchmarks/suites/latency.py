@@ -131,7 +131,7 @@ def overlap(start: Callable[[], Callable[[], object]]) -> None:
 
 def attend(x: Tensor, exchange: Exchange, shapes: Any) -> None:
     """Run ring attention's forward and backward passes."""
-    output = ring_attention(x, x, x, exchange, shapes=shapes)
+    output = ring_attention(x, x, x, exchange, shapes=shapes, method="ring")
     torch.autograd.backward(output.sum())
 
 

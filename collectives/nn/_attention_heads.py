@@ -190,10 +190,10 @@ class HeadExchange(NamedTuple):
         received = self._all_to_all(self._cut_tokens([output]))
         (shard,) = self._unpack_heads(received, [output.size(3)])
         if shard.shape != like.shape:
-            return shard.contiguous()
-        if like.transpose(1, 2).is_contiguous():
-            return shard.detach()  # Users couldn't modify a view in place.
-        return torch.empty_like(like).copy_(shard)
+            shard = shard.contiguous()
+        elif not like.transpose(1, 2).is_contiguous():
+            shard = torch.empty_like(like).copy_(shard)
+        return shard.detach()  # Users couldn't modify a view in place.
 
     def gather_grad(self, grad: Tensor | None, saved: Saved) -> Tensor | None:
         """Run :meth:`scatter_output`'s backward pass. The result is ``None`` if all ranks' are."""

@@ -48,6 +48,7 @@ def count_head_ranks(
         return size
     if method == "ring" or size == 1 or not splits_heads() or _suits_the_ring(pattern):
         return 1
+    # A dry run has no peers to ask, so it assumes a single node.
     per_node = size if is_dry_run else _count_ranks_per_node(exchange, group, call_key)
     return _largest_fit(query.size(1), key.size(1), per_node)
 

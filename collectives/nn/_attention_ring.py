@@ -159,22 +159,23 @@ class RingCall(NamedTuple):
         """Return the position of the rank whose block is here after this many hops."""
         return (self.group.position - hop) % len(self.group.ranks)
 
-    def _goes_on(self, hop: int, *, is_incoming: bool = False) -> bool:
-        """Return whether any rank still needs the block that we send or receive in this hop."""
-        return hop < self.schedule.hops[self._owner(hop + is_incoming)]
+    def _next_transfer(self, hop: int, message: Tensor, like: Tensor) -> tuple[Tensor, Spec]:
+        """Return the block to send and the one to expect. Either is empty if no rank needs it."""
+        hops = self.schedule.hops
+        sent = message if hop < hops[self._owner(hop)] else like[:, :, :0]
+        expected = like if hop < hops[self._owner(hop + 1)] else like[:, :, :0]
+        return sent, spec_of(expected)
 
     def _circulate(self, local_message: Tensor) -> Iterator[Tensor]:
         """Yield each rank's block while the next one is in flight. An unneeded block is empty."""
         plan = plan_hop(self.group, self.call_key)
         message = local_message
-        nothing = local_message[:, :, :0]
         for hop in range(len(self.group.ranks) - 1):
             if self.is_dry_run:
                 yield message
                 continue
-            sent = message if self._goes_on(hop) else nothing
-            expected = local_message if self._goes_on(hop, is_incoming=True) else nothing
-            wait = start_communicate(self.endpoint, plan, [sent], [spec_of(expected)])
+            sent, expected = self._next_transfer(hop, message, like=local_message)
+            wait = start_communicate(self.endpoint, plan, [sent], [expected])
             yield message
             (message,) = wait()
         yield message
@@ -186,8 +187,8 @@ class RingCall(NamedTuple):
 
         Returns:
             A function that waits for the next block and the current block's gradient, and returns
-            both. Each is ``None`` if no rank needs it in this hop. The gradient is also ``None``
-            if no rank has contributed to it.
+            both. Each is ``None`` if this hop doesn't carry one. The gradient is also ``None`` if
+            no rank has contributed to it.
         """
         size = len(self.group.ranks)
         has_block = hop < size - 1
@@ -197,17 +198,24 @@ class RingCall(NamedTuple):
         if self.is_dry_run:
             return lambda: (message, grad_message)
 
-        tensors = []
+        tensors: list[Tensor | None] = []
         specs = []
+        expected = []
         if has_block:
-            tensors.append(message if self._goes_on(hop) else None)
-            specs.append(spec_of(like))
+            assert message is not None
+            sent, incoming = self._next_transfer(hop, message, like)
+            tensors.append(sent)
+            specs.append(spec_of(sent))
+            expected.append(incoming)
         if has_gradient:
-            grad_dtype = torch.promote_types(like.dtype, torch.float32)
+            spec = Spec(tuple(like.shape), torch.promote_types(like.dtype, torch.float32))
             tensors.append(grad_message)
-            specs.append(Spec(tuple(like.shape), grad_dtype))
+            specs.append(spec)
+            expected.append(spec)
         plan = plan_hop(self.group, self.call_key, tensor_count=len(tensors))
-        wait = start_gradient_exchange(self.endpoint, plan, tensors, specs, device=like.device)
+        wait = start_gradient_exchange(
+            self.endpoint, plan, tensors, specs, device=like.device, expected=expected
+        )
 
         def finish() -> tuple[Tensor | None, Tensor | None]:
             received = wait()

@@ -68,11 +68,10 @@ def _suits_cudnn(pattern: MaskPattern, query: Tensor) -> bool:
     """Return whether cuDNN can compute all the tiles for a mask without documents or a window."""
     if not query.is_cuda or min(query.size(2), *pattern.lengths) < _MIN_CUDNN_LENGTH:
         return False
-    if (cudnn.version() or 0) >= _CUDNN_WITHOUT_NAN:
-        return True
-    # A tile has the keys of an entire shard, or of one of its segments.
-    key_counts = [*pattern.lengths, *map(len, chain(*pattern.shards))]
-    return all(count % 128 != 64 for count in key_counts)
+    # A tile has the tokens of an entire shard, or of one of its segments.
+    counts = [*pattern.lengths, *map(len, chain(*pattern.shards))]
+    risks_nan = any(count % 128 == 64 for count in counts)
+    return min(counts) > 1 and (not risks_nan or (cudnn.version() or 0) >= _CUDNN_WITHOUT_NAN)
 
 
 def _can_pack(kernel: Kernel, query: Tensor, key: Tensor, value: Tensor) -> bool:

@@ -160,7 +160,8 @@ def count_hops(pattern: MaskPattern) -> list[int]:
     """Return how many hops each block of keys makes until no later rank can attend to it."""
     size = len(pattern.shards)
     left, right = pattern.band()
-    if pattern.documents is None and pattern.window_size is None and not pattern.is_causal:
+    has_mask = pattern.documents is not None or pattern.window_size is not None or pattern.is_causal
+    if size == 1 or not has_mask:
         return [size - 1] * size
     # With padding_attends, any query may attend to any document.
     documents = _locate_documents(
@@ -168,19 +169,17 @@ def count_hops(pattern: MaskPattern) -> list[int]:
     )
     extents = [(spans[0].start, spans[-1].stop) for _, spans in documents]
     starts, stops = np.array(extents, dtype=np.int64).reshape(-1, 2).T
-    counts = []
-    for source, shard in enumerate(pattern.shards):
-        readers = []  # For each segment of keys, a range that covers all queries that need it.
-        for keys in shard:
-            overlaps = (starts < keys.stop) & (stops > keys.start)
-            if overlaps.any():
-                start = max(keys.start - right, int(starts[overlaps].min()))
-                stop = min(keys.stop + left, int(stops[overlaps].max()))
-                readers.append(range(start, stop))
-        hops = size - 1
-        while hops and not _within(readers, as_segments(pattern.shards[(source + hops) % size])):
-            hops -= 1
-        counts.append(hops)
+    segments = [(i, x.start, x.stop) for i, shard in enumerate(pattern.shards) for x in shard]
+    owners, query_starts, query_stops = np.array(segments, dtype=np.int64).reshape(-1, 3).T
+    counts = [0] * size
+    for source, key_start, key_stop in segments:
+        overlaps = (starts < key_stop) & (stops > key_start)
+        if overlaps.any():
+            # This range covers all the queries that may attend to these keys.
+            start = max(key_start - right, int(starts[overlaps].min()))
+            stop = min(key_stop + left, int(stops[overlaps].max()))
+            readers = owners[(query_starts < stop) & (query_stops > start)]
+            counts[source] = int(((readers - source) % size).max(initial=counts[source]))
     return counts
 
 

@@ -20,6 +20,7 @@ from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Mesh, Ring
 from collectives.errors import ArgumentError, ExchangeError, ExchangeMismatch
 from collectives.nn import _attention_method, ring_attention, zigzag
+from collectives.parallel import full_tensor, shard
 from collectives.testing import Simulation, simulate
 from tests.support import accelerator
 from tests.support.attention import (
@@ -165,14 +166,22 @@ def test_a_variable_keeps_the_ring(monkeypatch):
 
 def test_the_ring_only_sends_blocks_that_a_later_rank_needs():
     x = torch.ones(1, 1, 256, 4)
-    attend = partial(ring_attention, x, x, x, method="ring", shapes="same", is_causal=True)
 
-    def blocks(**options):
-        sent = bytes_sent(4, partial(attend, **options))
+    def blocks(*, has_backward=False, **options):
+        def call(exchange):
+            own = x.clone().requires_grad_()
+            options.update(method="ring", shapes="same", is_causal=True)
+            output = ring_attention(own, own, own, exchange, **options)
+            if has_backward:
+                output.sum().backward()
+
+        sent = bytes_sent(4, call)
         return [sent.get((rank, (rank + 1) % 4), 0) // (2 * x.nbytes) for rank in range(4)]
 
     assert blocks() == [1, 2, 3, 0]
     assert blocks(window_size=100) == [1, 1, 1, 0]
+    # Each block goes just as far again, and every rank also passes on three gradients.
+    assert blocks(window_size=100, has_backward=True) == [5, 5, 5, 3]
 
 
 def test_cross_attention_with_other_lengths_uses_the_ring():
@@ -224,6 +233,17 @@ def test_peak_memory_is_linear_in_the_shard(method):
     small = max(simulate(4, program, 32))
     assert max(simulate(4, program, 320)) <= 1.1 * small
     assert max(simulate(8, program, 32)) <= 1.1 * small
+
+
+@pytest.mark.parametrize("shape", [(0, 2, 6, 4), (2, 1, 6, 4)])
+def test_sharded_sdpa_without_samples_or_heads_on_a_rank(shape):
+    x = torch.randn(shape, dtype=torch.float64)
+
+    def program(adapter):
+        sharded = shard(x, Exchange(Mesh((2, 2)), adapter), {1: 0, 2: 1})
+        return full_tensor(scaled_dot_product_attention(sharded, sharded, sharded))
+
+    assert_exact(simulate(4, program), [scaled_dot_product_attention(x, x, x)] * 4)
 
 
 def test_the_output_can_be_modified_in_place():

@@ -86,14 +86,16 @@ def start_gradient_exchange(
     specs: Sequence[Spec],
     *,
     device: torch.device,
+    expected: Sequence[Spec] | None = None,
 ) -> Callable[[], Sequence[Tensor | None]]:
     """Start sending gradients from a hand-written backward, and return a wait function.
 
-    ``specs`` describes both the plan's sends and its receives. A gradient is received as ``None``
-    if it was sent as ``None`` or has no source rank. The caller must always call the wait function.
+    ``specs`` describes the plan's sends, and also its receives unless you pass ``expected``. A
+    gradient is received as ``None`` if it was sent as ``None`` or has no source rank. The caller
+    must always call the wait function.
     """
     inputs = [Signature(shape, dtype, device) for shape, dtype in specs]
-    call = prepare_call(endpoint, plan, inputs, None, device, grad=False, phase="backward")
+    call = prepare_call(endpoint, plan, inputs, expected, device, grad=False, phase="backward")
     return async_request.start(call, gradients).wait
 
 
