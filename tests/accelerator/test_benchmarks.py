@@ -40,7 +40,7 @@ LIMITS = {
     "clip": Limit(kernels=58, nccl_calls=4),
     "clip_64": Limit(kernels=57, nccl_calls=5),
     # context_parallel has host syncs, which docs/gpus.md describes.
-    "llama": Limit(kernels=686, nccl_calls=52, syncs=3),
+    "llama": Limit(kernels=466, nccl_calls=28, syncs=3),
     "resnet": Limit(kernels=608, nccl_calls=95),
 }
 SLOW_JOBS = ["clip_64", "llama", "resnet"]
