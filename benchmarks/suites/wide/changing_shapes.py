@@ -84,7 +84,7 @@ def _attention(ring: Exchange) -> Job:
 
     job = Job(
         lambda step: random_view((3, 1, 4, *new_shape(step, 64, 32))),
-        ours=lambda qkv: ring_attention(qkv[0], qkv[1], qkv[2], ring, shapes="same"),
+        ours=lambda qkv: ring_attention(qkv[0], qkv[1], qkv[2], ring, shapes="same", method="ring"),
         rival=rival,
     )
     return with_backward(job, ring)
@@ -97,5 +97,5 @@ JOBS: Jobs = {
     "`all_to_all` for experts, new shapes": _experts,
     "`halo_exchange`, new shapes, backward": _halo,
     "`ClipLoss`, new shapes, backward": _clip,
-    "`ring_attention`, new shapes, backward": _attention,
+    "attention on a ring, new shapes, backward": _attention,
 }
