@@ -105,7 +105,8 @@ PERMANENT_NAMES = """
     after_forward after_state_dict before_ddp_forward before_forward before_load_state_dict
     context_only_adapter default_group early_read_check exchange_history global_batch_sampler
     group_adapter group_choice initial_values job lost_group names_and_patterns override
-    rank_local_parameters rank_local_state sample_order seeded_collate selection unscale
+    rank_local_parameters rank_local_state sample_order sample_position seeded_collate selection
+    unscale
     weights_state
     adapters.back_reference adapters.configure_callbacks adapters.record_loader
     adapters.references adapters.start_run

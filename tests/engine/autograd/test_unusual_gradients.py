@@ -79,7 +79,7 @@ def broadcast_steps(adapter: Adapter, placeholder: Callable[[Tensor], Tensor], a
 @pytest.mark.parametrize("api", ["inputs", "grad"])
 def test_exchange_that_only_some_ranks_need_raises_and_has_fixes(api: str) -> None:
     """Autograd prunes a node that does not lead to the inputs, even if a peer needs it."""
-    with pytest.raises(ExchangeMismatch, match=r"Replace autograd\.grad with exchange\.grad"):
+    with pytest.raises(ExchangeMismatch, match=r"use exchange\.grad on all ranks instead"):
         simulate(2, broadcast_steps, torch.empty_like, api)
     assert simulate(2, broadcast_steps, torch.empty_like, "backward") == [6, 2]
     assert simulate(2, broadcast_steps, lambda w: torch.empty_like(w) + 0 * w.sum(), api) == [6, 2]
