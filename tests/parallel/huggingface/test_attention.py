@@ -38,8 +38,14 @@ from tests.support.sharded import gather_debug_mode
 @rejects_gathers
 def test_ulysses_with_grouped_and_indivisible_heads(size: int, heads: int, kv_heads: int) -> None:
     model = small_model("mistral", num_attention_heads=heads, num_key_value_heads=kv_heads)
+    assert sharding_error(model, BATCHES, size, method="ulysses") < 1e-5
+
+    # If our code can't reproduce the model's attention, each rank calls that on its own heads.
     attention = functional.scaled_dot_product_attention
-    with patch.object(functional, "scaled_dot_product_attention", wraps=attention) as spy:
+    with (
+        patch("collectives.parallel.huggingface.attention._obstacle_to_ring", return_value="sinks"),
+        patch.object(functional, "scaled_dot_product_attention", wraps=attention) as spy,
+    ):
         assert sharding_error(model, BATCHES, size, method="ulysses") < 1e-5
     queries = [call.args[0].shape for call in spy.call_args_list]
     local_heads = {shape[1] for shape in queries if shape[2] == 41}
