@@ -256,7 +256,7 @@ def test_messages_along_an_axis_are_sent_on_its_communicator() -> None:
         mesh.halo_exchange(x, {2: "context"}, mode="circular"),
         mesh.scatter(mesh.gather(x, 1, axis="context"), 1, axis="context"),
         mesh.all_gather(x, axis="context"),
-        ring_attention(x, x, x, mesh, axis="context"),
+        ring_attention(x, x, x, mesh, axis="context", method="ring"),
         scan_states(x, x, mesh, axis="context"),
     ]
     mesh.join(torch.stack([y.sum() for y in results]).sum()).backward()
