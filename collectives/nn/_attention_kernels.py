@@ -83,7 +83,7 @@ class PackedLengths(NamedTuple):
 
 
 def packed_kernel(lengths: PackedLengths, window_size: int | None = None) -> Kernel:
-    """Return a kernel in which each query attends only to the keys of its own sequence.
+    """Return a kernel in which each query attends only to keys in the same sequence.
 
     With a ``window_size``, each sequence must have as many queries as keys.
     """

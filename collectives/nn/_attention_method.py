@@ -24,7 +24,8 @@ from ._attention_tiles import MaskPattern
 
 type Method = Literal["auto", "ring", "ulysses"]
 
-# With shards this long, the ring hides its transfers behind the kernels, which an all-to-all can't.
+# We estimate that with shards this long, the ring hides its transfers behind the kernels, which an
+# all-to-all can't do. This hasn't been timed on a GPU.
 _LONG_SHARD = 16384
 # The most heads that we'll compute, including padding, relative to the real ones. This lets eight
 # ranks split 28 heads.

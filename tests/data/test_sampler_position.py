@@ -224,7 +224,7 @@ class Calls(RuleBasedStateMachine):
 
 
 @pytest.mark.parametrize("num_workers", [0, 1])
-@pytest.mark.parametrize("has_fabric", [False, True], ids=["plain loop", "Fabric"])
+@pytest.mark.parametrize("has_fabric", [False, True], ids=["custom loop", "Fabric"])
 @pytest.mark.timeout(3000)
 def test_any_sequence_of_calls(has_fabric, num_workers):
     count = int(os.environ.get("SEQUENCES", "200")) // (8 if num_workers else 2)

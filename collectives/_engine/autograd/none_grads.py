@@ -14,7 +14,7 @@ but ``join`` does, and autograd passes it zeros instead of ``None``. We call its
 still has to run, since it may communicate, but the filter discards what it returns unless it got a
 gradient from another rank.
 
-A Function may also return a ``None`` of its own, as a straight-through quantizer does for its
+A Function may also return ``None`` by itself, as a straight-through quantizer does for its
 codebook. The ranks with a real gradient don't run this code, so they leave the codebook at
 ``None``. Under FSDP2, the other ranks must do the same, so we only follow a ``None`` that's ours.
 """
