@@ -294,6 +294,11 @@ def read_result(job: Job, size: int, folder: Path) -> Result:
 
 
 def run(train: Callable[[Job, Path], Towers], job: Job, size: int, folder: Path) -> Result:
+    fork_ranks(size, lambda _: run_rank(train, job, folder), folder)
+    return read_result(job, size, folder)
+
+
+def fork_ranks(size: int, program: Callable[[int], None], folder: Path) -> None:
     """Fork a job. Call this from a test's rank, since pytest's own process can't fork safely."""
     store = folder / "store"
     store.unlink(missing_ok=True)
@@ -301,7 +306,7 @@ def run(train: Callable[[Job, Path], Towers], job: Job, size: int, folder: Path)
     def main(rank: int) -> None:
         try:
             dist.init_process_group("gloo", f"file://{store}", world_size=size, rank=rank)
-            run_rank(train, job, folder)
+            program(rank)
             dist.barrier()
         except BaseException:  # noqa: BLE001 - The parent checks the exit code.
             traceback.print_exc()
@@ -315,7 +320,6 @@ def run(train: Callable[[Job, Path], Towers], job: Job, size: int, folder: Path)
     for process in ranks:
         process.join()  # The marker `ranks` ends these processes at its timeout.
     assert [process.exitcode for process in ranks] == [0] * size
-    return read_result(job, size, folder)
 
 
 if __name__ == "__main__":
