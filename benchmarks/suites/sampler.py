@@ -1,4 +1,4 @@
-"""Compares ``global_batch_sampler`` with ``DistributedSampler`` on one rank of a large job."""
+"""Compares ``global_batch_sampler`` with PyTorch's samplers on one rank of a large job."""
 
 from __future__ import annotations
 
@@ -8,7 +8,8 @@ from functools import partial
 from itertools import islice
 from typing import Any, NamedTuple
 
-from torch.utils.data import BatchSampler, DistributedSampler
+import torch
+from torch.utils.data import BatchSampler, DistributedSampler, WeightedRandomSampler
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 from collectives import Adapter, Exchange, Ring, global_batch_sampler
@@ -58,6 +59,23 @@ def ours(dataset: Any, adapter: Adapter) -> Any:
     """Return this library's batch sampler."""
     ring = Exchange(Ring, adapter)
     return global_batch_sampler(dataset, ring, batch_size=GLOBAL_BATCH_SIZE, replicate=())
+
+
+def weighted_order(length: int) -> WeightedRandomSampler:
+    """Return a sampler that makes one draw for each of ``length`` random weights."""
+    torch.manual_seed(0)  # PyTorch's sampler only resumes correctly if it draws the same indices.
+    weights: Any = torch.rand(length)
+    return WeightedRandomSampler(weights, length)
+
+
+def weighted_baseline(dataset: Any, _adapter: Adapter) -> Any:
+    """Return the batch sampler that a DataLoader builds from a ``WeightedRandomSampler``."""
+    return BatchSampler(weighted_order(len(dataset)), GLOBAL_BATCH_SIZE, drop_last=False)
+
+
+def weighted_ours(dataset: Any, adapter: Adapter) -> Any:
+    """Return this library's batch sampler around the same ``WeightedRandomSampler``."""
+    return ours(weighted_order(len(dataset)), adapter)
 
 
 def make_loader(make_sampler: MakeSampler, length: int, adapter: Adapter) -> Any:
@@ -118,15 +136,21 @@ def format_result(result: Result, reference: Result | None = None) -> list[str]:
 def report() -> str:
     """Measure each sampler once, in a new process, and return the table."""
     run = partial(run_ranks, 1, measure, equalize=False)
+    lengths = TINY_LENGTHS if is_tiny() else LENGTHS
+    jobs: list[tuple[int, int, str, MakeSampler, MakeSampler]] = [
+        (length, world_size, "`DistributedSampler`", baseline, ours)
+        for length in lengths
+        for world_size in WORLD_SIZES
+    ]
+    # PyTorch's weighted sampler can't be split across ranks, and takes at most 2**24 weights.
+    jobs.append((lengths[0], 1, "`WeightedRandomSampler`", weighted_baseline, weighted_ours))
     rows = []
-    for length in TINY_LENGTHS if is_tiny() else LENGTHS:
-        for world_size in WORLD_SIZES:
-            (reference,) = run(baseline, length, world_size)
-            (result,) = run(ours, length, world_size)
-            assert reference is not None
-            assert result is not None
-            job = [f"{length:,}", str(world_size)]
-            rows.append([*job, "`DistributedSampler`", *format_result(reference)])
-            rows.append(["", "", "ours", *format_result(result, reference)])
+    for length, world_size, name, make_reference, make_ours in jobs:
+        (reference,) = run(make_reference, length, world_size)
+        (result,) = run(make_ours, length, world_size)
+        assert reference is not None
+        assert result is not None
+        rows.append([f"{length:,}", str(world_size), name, *format_result(reference)])
+        rows.append(["", "", "ours", *format_result(result, reference)])
     header = ["samples", "ranks", "sampler", "first batch", "epoch", "resume", "memory (MiB)"]
     return format_table(header, rows)

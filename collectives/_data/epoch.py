@@ -40,10 +40,10 @@ class Epoch:
         self.number = number
         self._order = order
         self._batch_size = batch_size
-        self._indices: Sequence[int] | None = None
+        self._indices: Sequence[int] | Indices | None = None
         self.options: dict[str, Any] = {}
         if order.is_sampler:
-            _, self._indices, self._bounds, self.options["checksum"] = order.list_indices(
+            _, self._indices, self._bounds, self.options["checksum"], _ = order.list_indices(
                 number, has_batches=batch_size is None, is_new_pass=is_new_pass
             )
         self._length = len(order.dataset if self._indices is None else self._indices)

@@ -6,16 +6,22 @@ import zlib
 from array import array
 from collections.abc import Iterable, Iterator, Sequence, Sized
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import takewhile
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeGuard
+
+import torch
+from torch.utils.data import WeightedRandomSampler
 
 from .._protocol.plan import Axis
+from .._protocol.tensor_bytes import memory_of
 from .._utils.pickling import pickled_class
 from .._utils.reporting import rank_error, see_docs
 from .._utils.samplers import find_sampler
 from .._utils.torch_internals import is_loader_exhausted, resumes_finished_epoch
 from ..errors import CheckpointError, CollectivesError
 from ..exchange import Exchange
+from .permutation import Indices
 from .position import Position
 from .sampler import is_sampler
 from .seeding import keep_generators, seed_generators
@@ -28,9 +34,10 @@ class Listing(NamedTuple):
     """Everything that a user's sampler yielded in one epoch."""
 
     epoch: int
-    indices: Sequence[int]
+    indices: Sequence[int] | Indices
     bounds: Sequence[int]  # Where each batch starts, and where the last one ends.
     checksum: int
+    inputs: object = None  # What a weighted sampler's draws depended on.
 
 
 @pickled_class("sample_order")
@@ -157,8 +164,9 @@ class Order:
         previous = self.listing
         if previous is not None and previous.epoch == epoch and not is_new_pass:
             return previous
-        listing = self._run_sampler(epoch, has_batches=has_batches)
-        if previous is None and listing != self._run_sampler(epoch, has_batches=has_batches):
+        run = partial(self._run_sampler, epoch, has_batches=has_batches)
+        listing = run(previous)
+        if previous is None and listing.checksum != run(listing).checksum:
             raise self.error(
                 f"the {self.name} gave two different orders for the same seed and epoch, so a"
                 " resumed run would get other samples",
@@ -170,12 +178,14 @@ class Order:
         self.listing = listing
         return listing
 
-    def _run_sampler(self, epoch: int, *, has_batches: bool) -> Listing:
+    def _run_sampler(self, epoch: int, previous: Listing | None, *, has_batches: bool) -> Listing:
         indices = array("q")
         bounds = array("q", [0])
         with keep_generators():
             seed_generators(f"{self.seed} {epoch} order")
             sampler = self._start_sampler(epoch)
+            if not has_batches and _is_plain_weighted(sampler):
+                return _draw_weighted(sampler, epoch, previous)
             try:
                 for batch in sampler if has_batches else [sampler]:
                     indices.extend(batch)
@@ -211,6 +221,31 @@ class Order:
     def error(self, problem: str, hint: str, **options: Any) -> CollectivesError:
         """Return an error that names the sampler and the rank."""
         return rank_error(self.exchange, NAME, problem, hint, **options)
+
+
+def _is_plain_weighted(sampler: Iterable[Any]) -> TypeGuard[WeightedRandomSampler]:
+    """Return whether a sampler only yields one ``torch.multinomial`` call's result on the CPU."""
+    return (
+        isinstance(sampler, WeightedRandomSampler)
+        and type(sampler).__iter__ is WeightedRandomSampler.__iter__
+        and sampler.weights.is_cpu
+    )
+
+
+def _draw_weighted(sampler: WeightedRandomSampler, epoch: int, previous: Listing | None) -> Listing:
+    """Return what iterating over the sampler would yield, without drawing the same indices twice.
+
+    An epoch's start asks for the order several times, and millions of draws take seconds each time.
+    """
+    weights = sampler.weights.contiguous()
+    generator = sampler.generator or torch.default_generator
+    options = sampler.num_samples, sampler.replacement
+    inputs = epoch, options, zlib.crc32(memory_of(weights)), generator.get_state().tolist()
+    if previous is not None and previous.inputs == inputs:
+        return previous
+    indices = torch.multinomial(weights, *options, generator=generator).numpy()
+    bounds = array("q", [0, len(indices)])
+    return Listing(epoch, indices, bounds, zlib.crc32(indices, zlib.crc32(bounds)), inputs)
 
 
 def _find_epoch_setters(sampler: object, seen: set[int]) -> list[Any]:
