@@ -23,6 +23,8 @@ from collectives import Adapter, Exchange, Ring, even_steps
 from collectives.errors import CheckpointError
 from collectives.testing import simulate
 from tests.support.lightning_runners import make_runtime
+from tests.support.resume_job import fork_ranks
+from tests.support.systems import needs_fork
 
 StatefulDataLoader = pytest.importorskip("torchdata.stateful_dataloader").StatefulDataLoader
 
@@ -98,9 +100,11 @@ def state_after_one_batch(loader: Any) -> Any:
     return copy.deepcopy(loader.state_dict())
 
 
-def state_of_rank_0(kind: Any) -> Any:
-    exchange = Exchange(Ring, RawDDPAdapter(alone=True))
-    return state_after_one_batch(make_loader(exchange, kind(0)))
+def state_of_rank_0(kind: Any, size: int = 3) -> Any:
+    def program(adapter: Adapter) -> Any:
+        return state_after_one_batch(make_loader(Exchange(Ring, adapter), kind(adapter.rank)))
+
+    return simulate(size, program)[0]
 
 
 @pytest.mark.slow
@@ -148,6 +152,31 @@ def test_position_that_applies_to_every_rank_can_be_allowed() -> None:
         return rest
 
     assert simulate(3, program) == [[1, 2, 3], [11, 12, 13], [21, 22, 23]]
+
+
+@pytest.mark.parametrize(("before", "after"), [(3, 2), (2, 3), (3, 1)])
+def test_all_ranks_reject_another_number_of_ranks(before: int, after: int) -> None:
+    """Each rank loads its own state if there's one, so none of them has another rank's."""
+
+    def save(adapter: Adapter) -> Any:
+        loader = make_loader(Exchange(Ring, adapter), PositionStream(adapter.rank))
+        return state_after_one_batch(loader)
+
+    def resume(adapter: Adapter) -> list[int]:
+        exchange = Exchange(Ring, adapter)
+        loader = make_loader(exchange, PositionStream(adapter.rank))
+        if adapter.rank < before:
+            loader.load_state_dict(states[adapter.rank])
+        for _ in ("as loaded", "saved again"):
+            with pytest.raises(CheckpointError, match=f"ranks changed from {before} to {after}"):
+                list(loader)
+            loader.load_state_dict(loader.state_dict())
+        exchange.check_samples = False
+        loader.load_state_dict(states[0])
+        return list(loader)
+
+    states = simulate(before, save)
+    assert simulate(after, resume) == [items(rank)[1:] for rank in range(after)]
 
 
 def test_states_are_interchangeable_with_an_unwrapped_loader() -> None:
@@ -287,6 +316,29 @@ def test_trainer_resumes_at_the_next_batch(rank: int, tmp_path: Path, stream, op
     assert fit(tmp_path, stream(rank), **options) == items(rank)
     for step in (1, 3):
         assert fit(tmp_path, stream(rank), step, **options) == items(rank)[step:]
+
+
+@pytest.mark.slow
+@needs_fork
+@pytest.mark.ranks(1, backend=None, timeout=200)
+@pytest.mark.filterwarnings(
+    "ignore:load_checkpoint.*differed across", "ignore:Checkpoint directory"
+)
+def test_trainer_names_the_changed_number_of_ranks(tmp_path: Path) -> None:
+    def start(rank: int) -> None:
+        fit(tmp_path, Stream(rank))
+
+    def resume_on_fewer(rank: int) -> None:
+        problem = rf"from 3 to 2.*rank {rank} of 2.*Resume on 3 rank.*howto/streaming.md"
+        with pytest.raises(CheckpointError, match=problem) as error:
+            fit(tmp_path, Stream(rank), 1)
+        assert "RankLocalStrategy" not in str(error.value)
+
+    def follow_hint(rank: int) -> None:
+        assert fit(tmp_path, Stream(rank), 1) == items(rank)[1:]
+
+    for size, program in [(3, start), (2, resume_on_fewer), (3, follow_hint)]:
+        fork_ranks(size, program, tmp_path)
 
 
 @pytest.mark.slow
