@@ -15,8 +15,9 @@ from torch.nn.parallel import DistributedDataParallel
 from .._operations.host_values import CallKey, gather_json
 from .._training.ddp import named_tensors
 from .._utils.pickling import pickled_class
+from .._utils.duck_typing import is_instance
 from .._utils.reporting import abbreviate, rank_error, see_docs
-from .._utils.torch_internals import ignored_by_ddp, is_fsdp_or_zero_module, set_ignored_by_ddp
+from .._utils.torch_internals import ignored_by_ddp, is_fsdp1_or_zero_module, set_ignored_by_ddp
 from ..errors import ContextError
 from ..exchange import Exchange
 from ..topology._group import Group, group_along
@@ -221,7 +222,7 @@ class Selection:
                     " SyncBatchNorm. This layer will then use only this rank's batch. If it has"
                     " replicas, convert it with a process_group that contains just those ranks.",
                 )
-            if is_fsdp_or_zero_module(inner):
+            if is_instance(inner, "FSDPModule") or is_fsdp1_or_zero_module(inner):
                 problem = (
                     "the model is managed by FSDP or DeepSpeed, which would treat rank-local"
                     " parameters as replicated"

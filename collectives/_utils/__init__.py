@@ -13,6 +13,7 @@
 ``reporting``        formats error messages and tables
 ``rng``              saves and restores the global random number generators
 ``samplers``         finds the sampler behind a loader
+``tape``             drops the tensors saved for backward and recomputes them
 ``torch_internals``  wraps the private PyTorch APIs that the core library uses
 ``torch_version``    explains that this version of PyTorch is missing one of those APIs
 ``tracebacks``       removes this library's frames from tracebacks

@@ -1,29 +1,37 @@
 """A gradient cache, for running an encoder on a batch whose activations don't fit in memory.
 
-Each chunk of the batch runs in a non-reentrant activation checkpoint. This puts all chunks in a
-single autograd graph, so each parameter gets its gradient once and DDP reduces it once. Autograd
-runs the newest node first, so it finishes one chunk before recomputing the previous one. The rest
-of this module handles the cases that checkpointing alone would get wrong.
+Each chunk of the batch builds an ordinary autograd graph, but drops its activations and recomputes
+them in backward. With all chunks in one graph, each parameter gets its gradient once, so hooks run
+once and DDP reduces it once. Autograd runs the newest node first, so it finishes one chunk before
+recomputing the previous one.
+
+A hand-written cache skips the first graph and calls ``backward`` for each chunk instead. That's
+slightly faster, but it can't support ``torch.autograd.grad``, an encoder that captures another
+layer's output, or DDP under a Trainer.
+
+This module splits the batch. It's supported by:
+
+``_gradient_cache_chunk``   runs one chunk's two passes
+``_gradient_cache_checks``  rejects encoders that would give wrong results
+``_gradient_cache_fsdp``    keeps FSDP2's ranks in sync and its parameters sharded
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, nullcontext
-from dataclasses import dataclass
 from functools import partial
 from typing import Any, cast, override
 
 import torch
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
-from torch.utils.checkpoint import checkpoint
 
 from .._utils.capture import is_capturing
 from .._utils.compiler import disable_compile
-from .._utils.rng import RandomStates
-from .._utils.torch_internals import pytree
-from ._gradient_cache_checks import EncoderChecker, cache_error, hook_module_calls
+from .._utils.torch_internals import keep_compiled_graphs_in_order, pytree
+from ._gradient_cache_checks import EncoderChecker, cache_error
+from ._gradient_cache_chunk import Chunk, Encoded
+from ._gradient_cache_fsdp import largest_count
 
 # Arguments of these types can't contain per-sample values, so they're never split.
 _UNBATCHED_TYPES = (type(None), int, float, str, torch.dtype, torch.device, nn.Module)
@@ -38,6 +46,9 @@ def gradient_cache[T](
     The encoder runs on ``chunk_size`` samples at a time, and only its outputs are kept. Your usual
     ``loss.backward()`` call then reruns each chunk. At the cost of this second forward pass, a
     contrastive loss can use a batch many times larger than what would otherwise fit in memory.
+
+    The encoder may be compiled. Both passes have to run the same graph, so this function makes
+    ``torch.compile`` try a function's graphs from oldest to newest, for the rest of the process.
 
     The second pass uses the same autocast settings and gets the same random numbers from the global
     PyTorch, NumPy and Python generators, so gradients are exact even with dropout. The encoder must
@@ -54,13 +65,15 @@ def gradient_cache[T](
     dummy sample and drop the result, e.g. ``tower(x.new_ones(1, *x.shape[1:]))[:0]``. DDP needs
     every rank's output to depend on the parameters.
 
+    The encoder may also contain FSDP2 modules, in which case all their ranks must make this call.
+    FSDP2 gathers the parameters and reduces the gradients for each chunk, so a rank with fewer
+    chunks than the others repeats its last one, which doesn't affect the result.
+
     Some encoders need extra care:
 
     - The chunks' gradients are accumulated in the parameters' dtype, so prefer mixed precision to
       16-bit parameters.
     - Random numbers from a custom generator object aren't reproduced.
-    - If you compile the encoder, pass ``dynamic=False``. Otherwise, PyTorch may switch graphs
-      between the two passes and raise a ``CheckpointError``.
     - On a GPU, an ``nn.LSTM``, ``nn.GRU`` or ``nn.RNN`` with ``dropout=`` reseeds cuDNN for each
       chunk, which costs a host sync in both passes. Don't wrap these layers in your own activation
       checkpoint. With or without this function, PyTorch may then use different dropout masks in
@@ -85,11 +98,11 @@ def gradient_cache[T](
         ArgumentError: If an input or output doesn't have one row per sample, or if the encoder
             isn't supported. The encoder can't contain a batch norm in training mode, an
             uninitialized lazy layer, a layer that updates its buffers (such as spectral norm), or a
-            DDP or FSDP module. Under DDP, it also can't use reentrant checkpoints. The backward
-            pass raises this error if the encoder calls a new trainable layer or returns different
-            values when it's rerun. On an accelerator, comparing the values requires a sync, so
-            they're only compared for the first 8 calls from each line of code, then for the 16th,
-            the 32nd and so on.
+            DDP, FSDP1 or DeepSpeed module. Under DDP, it also can't use reentrant checkpoints. The
+            backward pass raises this error if an input was modified in place, or if the encoder
+            calls a new trainable layer or returns different values when it's rerun. On an
+            accelerator, comparing the values requires a sync, so they're only compared for the
+            first 8 calls from each line of code, then for the 16th, the 32nd and so on.
 
     Example:
         >>> encoder = torch.nn.Sequential(torch.nn.Linear(8, 4), torch.nn.Dropout(0.1))
@@ -127,61 +140,43 @@ def gradient_cache[T](
 def _run_chunks[T](
     encoder: Callable[..., T], chunk_size: int, args: tuple[Any, ...], kwargs: dict[str, Any]
 ) -> T:
-    """Run each chunk in an activation checkpoint and concatenate the outputs."""
+    """Run the first pass for each chunk and concatenate the outputs."""
+    keep_compiled_graphs_in_order()
     checker = EncoderChecker(encoder)
-    inputs = (args, kwargs)
-    tensors = _batched_tensors(inputs)
+    tensors = _batched_tensors((args, kwargs))
     # Copy the containers now, because the caller may modify them before the backward pass.
-    inputs = _replace_batched_tensors(inputs, tensors)
-    splits = [tensor.split(chunk_size) for tensor in tensors]
+    encode = partial(_encode, encoder, _replace_batched_tensors((args, kwargs), tensors))
+    slices = list(zip(*[tensor.split(chunk_size) for tensor in tensors], strict=True))
 
-    context_fn = partial(_checkpoint_contexts, checker)
-    outputs = []
-    for chunk in zip(*splits, strict=True):
-        # If the chunks shared autocast's cached copy of a weight, that weight's gradient would be
-        # accumulated in 16-bit precision.
-        torch.clear_autocast_cache()
-        function = _Chunk(encoder, inputs, checker)
-        with checker.checking():
-            # Recompute all the way to the outputs, so that we can compare them.
-            output = checkpoint(
-                function, *chunk, use_reentrant=False, context_fn=context_fn, early_stop=False
-            )
-        checker.check_graph(outputs=_batched_tensors(output), inputs=chunk)
-        outputs.append(output)
+    first = Chunk(encode, slices[0], checker)
+    structure, outputs = first.first_pass()
+    num_chunks = largest_count(len(slices), first.units)
+    pieces = [outputs]
+    for inputs in slices[1:]:
+        _, outputs = Chunk(encode, inputs, checker).first_pass()
+        pieces.append(outputs)
+    # Keep up with FSDP2's other ranks by repeating the last chunk. An empty slice of its outputs
+    # puts it in the graph, where it contributes zeros to the gradients.
+    for _ in range(num_chunks - len(slices)):
+        _, outputs = Chunk(encode, slices[-1], checker).first_pass()
+        pieces.append([output[:0] for output in outputs])
     checker.end_first_pass()
 
-    pieces = [_batched_tensors(output) for output in outputs]
     concatenated = [torch.cat(column) for column in zip(*pieces, strict=True)]
-    return _replace_batched_tensors(cast("T", outputs[0]), concatenated)
+    return _replace_batched_tensors(cast("T", structure), concatenated)
 
 
-@dataclass(eq=False)
-class _Chunk:
-    """The checkpointed function for one chunk. It runs once in forward and again in backward."""
-
-    encoder: Callable[..., object]
-    inputs: tuple[tuple[Any, ...], dict[str, Any]]
-    checker: EncoderChecker
-    first_outputs: dict[int, Tensor] | None = None
-
-    def __call__(self, *chunk: Tensor) -> object:
-        output = self._encode(chunk)
-        tensors = _batched_tensors(output)
-        if self.first_outputs is None:
-            self.first_outputs = self.checker.outputs_to_compare(tensors)
-        else:
-            self.checker.check_outputs(self.first_outputs, tensors)
-        return output
-
-    def _encode(self, chunk: Sequence[Tensor]) -> object:
-        """Call the encoder with this chunk's tensors in place of the full batch's."""
-        # Clone the inputs, since the encoder may modify them and the second pass needs the
-        # originals.
-        copies = [tensor.clone() for tensor in chunk]
-        args, kwargs = _replace_batched_tensors(self.inputs, copies)
-        output = self.encoder(*args, **kwargs)
-        return _map_leaves(partial(_copy_output, rows=len(chunk[0])), output)
+def _encode(
+    encoder: Callable[..., object],
+    arguments: tuple[tuple[Any, ...], dict[str, Any]],
+    chunk: Sequence[Tensor],
+) -> Encoded:
+    """Call the encoder with a chunk's tensors in place of the full batch's."""
+    # Clone the inputs, since the encoder may modify them and the second pass needs the originals.
+    copies = [tensor.clone() for tensor in chunk]
+    args, kwargs = _replace_batched_tensors(arguments, copies)
+    output = _map_leaves(partial(_copy_output, rows=len(chunk[0])), encoder(*args, **kwargs))
+    return output, _batched_tensors(output)
 
 
 def _copy_output(leaf: object, rows: int) -> Tensor | None:
@@ -324,54 +319,3 @@ class _ChunkedModule(nn.Module):
     @disable_compile
     def forward(self, /, *args: object, **kwargs: object) -> object:
         return _run_chunks(self._module, self._chunk_size, args, kwargs)
-
-
-# ---- The second pass -----------------------------------------------------------------------------
-
-
-def _checkpoint_contexts(
-    checker: EncoderChecker,
-) -> tuple[AbstractContextManager[None], AbstractContextManager[None]]:
-    """Return the context managers for a chunk's forward pass and for its recomputation.
-
-    ``checkpoint`` calls this function just before the forward pass.
-    """
-    # A checkpoint only restores PyTorch's generators for the CPU and for its inputs' devices, but
-    # an encoder may move its inputs to another device. Some models also use NumPy's generator, e.g.
-    # wav2vec 2.0 for its masks.
-    states = RandomStates(_accelerators_in_use())
-    # Restoring the current states isn't a no-op. cuDNN's RNNs have their own dropout state, which
-    # PyTorch reseeds whenever the GPU's generator was restored. That will happen in the second
-    # pass, so it has to happen in the first one too, or the two would use different masks.
-    states.restore()
-    return nullcontext(), _SecondPass(checker, states)
-
-
-class _SecondPass:
-    """The context for rerunning a chunk. With ``retain_graph``, it may be entered repeatedly."""
-
-    def __init__(self, checker: EncoderChecker, first_pass_states: RandomStates) -> None:
-        self._checker = checker
-        self._first_pass_states = first_pass_states
-        self._cleanup = ExitStack()
-
-    def __enter__(self) -> None:
-        # Install the same hook as in the first pass, or a compiled encoder would run a different
-        # graph.
-        self._cleanup.enter_context(hook_module_calls(self._checker))
-        self._cleanup.callback(RandomStates(_accelerators_in_use()).restore)
-        self._first_pass_states.restore()
-
-    def __exit__(self, *_exception: object) -> None:
-        self._cleanup.close()
-
-
-def _accelerators_in_use() -> list[torch.device]:
-    """List all accelerator devices, provided that this process has initialized the accelerator."""
-    accelerator = torch.accelerator.current_accelerator()
-    if accelerator is None:
-        return []
-    backend = torch.get_device_module(accelerator)
-    if hasattr(backend, "is_initialized") and not backend.is_initialized():
-        return []
-    return [torch.device(accelerator.type, index) for index in range(backend.device_count())]

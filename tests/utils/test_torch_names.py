@@ -105,7 +105,7 @@ def test_the_sharded_optimizer() -> None:
 
 
 def test_the_lazy_start_of_cuda() -> None:
-    check("is_initialized", dir(torch.cuda), "nn.gradient_cache:_accelerators_in_use")
+    check("is_initialized", dir(torch.cuda), "nn._gradient_cache_chunk:_accelerators_in_use")
 
 
 def test_the_error_of_an_operator_without_float64() -> None:

@@ -46,7 +46,8 @@ require(
     torch,
     """
     _C._TorchDispatchModeKey.FAKE _C._autograd._top_saved_tensors_default_hooks
-    _C._current_autograd_node _C._current_graph_task_id _C._get_dispatch_mode
+    _C._current_autograd_node _C._current_graph_task_id _C._dynamo.eval_frame._set_lru_cache
+    _C._get_dispatch_mode
     _C._functions.AccumulateGrad._sequence_nr _C._is_fwd_grad_enabled _C._swap_tensor_impl
     _C._will_engine_execute_node _check _foreach_clone Tensor._base Tensor._version
     autograd.Variable._execution_engine autograd._is_checkpoint_valid
@@ -327,6 +328,16 @@ def hide_from_dynamo[F: Callable[..., object]](function: F, reason: str | None) 
     # These attributes make Dynamo break the caller's graph instead of tracing the wrapper.
     vars(wrapper).update(_torchdynamo_disable=True, _torchdynamo_disable_msg=reason)
     return cast("F", wrapper)
+
+
+def keep_compiled_graphs_in_order() -> None:
+    """Make each call to a compiled function use the oldest graph that fits, for the whole process.
+
+    By default, Dynamo tries the most recently used graph first. Once it has compiled a graph with
+    dynamic shapes, a recomputation would use that one instead of the forward pass's static graph.
+    PyTorch's ``CheckpointError`` recommends this private switch, and has no public one.
+    """
+    torch._C._dynamo.eval_frame._set_lru_cache(False)  # noqa: FBT003
 
 
 def assume_constant_result[F: Callable[..., object]](function: F) -> F:
@@ -699,10 +710,8 @@ def is_replicated_in_place(module: torch.nn.Module) -> bool:
     return bases[0].__module__ == "torch.distributed._composable.replicate"
 
 
-def is_fsdp_or_zero_module(module: torch.nn.Module) -> bool:
-    """Return whether FSDP or DeepSpeed ZeRO manages a module. Only FSDP2 has a public marker."""
-    if is_instance(module, "FSDPModule"):  # isinstance would require importing FSDP, which is slow.
-        return True
+def is_fsdp1_or_zero_module(module: torch.nn.Module) -> bool:
+    """Return whether FSDP1 or DeepSpeed ZeRO manages a module. Neither has a public marker."""
     markers = ("_fsdp_flattened", "_hp_mapping", "ds_id")
     parameters = module.parameters(recurse=False)
     return any(hasattr(x, marker) for x in parameters for marker in markers)

@@ -8,6 +8,9 @@ import torch
 
 from . import running_node
 
+# The modules that define a checkpoint's hooks for saved tensors.
+_CHECKPOINT_MODULES = ("torch.utils.checkpoint", "collectives._utils.tape")
+
 
 def inside_checkpoint() -> bool:
     """Return whether the caller is running inside a non-reentrant activation checkpoint."""
@@ -20,7 +23,7 @@ def current_checkpoint() -> object:
     The public API can install saved-tensor hooks, but it can't query them.
     """
     hooks: Any = torch._C._autograd._top_saved_tensors_default_hooks(True)  # noqa: FBT003
-    if hooks is not None and getattr(hooks[0], "__module__", "") == "torch.utils.checkpoint":
+    if hooks is not None and getattr(hooks[0], "__module__", "") in _CHECKPOINT_MODULES:
         return hooks[0]
     return None
 

@@ -52,6 +52,12 @@ class FSDP2Unit:
         return module
 
     @property
+    def last_module(self) -> torch.nn.Module:
+        """The module passed to ``fully_shard``, or the last one if a list was passed."""
+        module: torch.nn.Module = self._group.modules[-1]
+        return module
+
+    @property
     def name(self) -> str:
         """The module's path from its FSDP2 root, plus its class, e.g. ``'head' (FSDPLinear)``."""
         kind = type(self.module).__name__
@@ -64,9 +70,27 @@ class FSDP2Unit:
         return not any(x.sharded_param.requires_grad for x in self._group.fsdp_params)
 
     @property
+    def is_gathered(self) -> bool:
+        """Whether this rank currently has the full parameters."""
+        return bool(self._group.is_unsharded)
+
+    @property
+    def forward_marker(self) -> tuple[int, bool]:
+        """A value that changes when the unit runs forward.
+
+        FSDP2 doesn't count forward passes during backward, but those leave the unit gathered.
+        """
+        return len(self._group._post_forward_indices), self.is_gathered
+
+    @property
+    def reshards_after_forward(self) -> bool:
+        """Whether a forward pass is set to free the gathered parameters."""
+        return bool(self._group._reshard_after_forward)
+
+    @property
     def was_resharded_after_forward(self) -> bool:
         """Whether a forward pass freed the gathered parameters since the last backward pass."""
-        return bool(self._group._post_forward_indices and self._group._reshard_after_forward)
+        return bool(self._group._post_forward_indices) and self.reshards_after_forward
 
     @property
     def reshards_after_backward(self) -> bool:
@@ -84,9 +108,13 @@ class FSDP2Unit:
         """Return the multi-rank groups that backward is currently set to reduce gradients over."""
         if not self._group.reduce_grads:
             return []
+        return self.groups(with_replicas=self._group.all_reduce_grads)
+
+    def groups(self, *, with_replicas: bool = True) -> list[dist.ProcessGroup]:
+        """Return the multi-rank groups that the parameters are sharded and replicated over."""
         mesh_info = self._group.mesh_info
         groups = [getattr(mesh_info, "shard_process_group", None)]
-        if self._group.all_reduce_grads:
+        if with_replicas:
             groups.append(getattr(mesh_info, "replicate_process_group", None))
         return [group for group in groups if group is not None and group.size() > 1]
 
@@ -134,7 +162,7 @@ def _check_fsdp2_group(group: object) -> None:
         group,
         """
         _module_fqn _post_forward_indices _reshard_after_forward all_reduce_grads fsdp_params
-        mesh_info modules reduce_grads reshard_after_backward
+        is_unsharded mesh_info modules reduce_grads reshard_after_backward
         """,
     )
     require(
