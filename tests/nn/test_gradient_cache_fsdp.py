@@ -203,17 +203,15 @@ def test_the_second_pass_does_not_gather_the_entire_encoder():
 
 
 class SigLip(LightningModule):
-    def __init__(self, backend, **fsdp_options):
+    def __init__(self):
         super().__init__()
         self.towers = Towers()
         self.loss = SigLipLoss(Exchange(Ring, LightningAdapter(self)))
-        self.backend = backend
-        self.fsdp_options = fsdp_options
 
     def configure_model(self):
         for tower in (self.towers.image, self.towers.text):
-            tower.compile(backend=self.backend)
-        self.towers.shard(mesh=self.device_mesh["data_parallel"], **self.fsdp_options)
+            tower.compile(backend="aot_eager")
+        self.towers.shard(mesh=self.device_mesh["data_parallel"])
 
     def training_step(self, batch):
         return self.loss(*self.towers(*batch))
@@ -247,13 +245,11 @@ def train_and_compare(module, tolerance, **options):
 @pytest.mark.filterwarnings("ignore::UserWarning")
 @pytest.mark.ranks(3, timeout=240)
 def test_siglip_with_compiled_towers_under_a_trainer():
-    train_and_compare(SigLip("aot_eager"), tolerance=1e-12)
+    train_and_compare(SigLip(), tolerance=1e-12)
 
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::UserWarning")
 @accelerator.ranks(3, timeout=280)
 def test_siglip_with_compiled_towers_in_bf16():
-    policy = MixedPrecisionPolicy(param_dtype=torch.bfloat16, reduce_dtype=torch.float32)
-    module = SigLip("aot_eager", mp_policy=policy).float()
-    train_and_compare(module, tolerance=0.05, accelerator="gpu")
+    train_and_compare(SigLip().float(), tolerance=0.05, accelerator="gpu", precision="bf16-mixed")
