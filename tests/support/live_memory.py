@@ -27,13 +27,14 @@ class LiveMemory(TorchDispatchMode):
     ) -> Any:
         result = operator(*args, **(kwargs or {}))
         inputs = [x for x in tree_leaves((args, kwargs)) if isinstance(x, Tensor)]
-        known = {x.untyped_storage().data_ptr() for x in inputs}
+        # Compare identities, because every meta storage has the same address.
+        known = {id(x.untyped_storage()) for x in inputs}
         for output in tree_leaves(result):
             if not isinstance(output, Tensor):
                 continue
             storage = output.untyped_storage()
-            if storage.data_ptr() not in known:
-                known.add(storage.data_ptr())
+            if id(storage) not in known:
+                known.add(id(storage))
                 self.live_bytes += storage.nbytes()
                 weakref.finalize(storage, self._release, storage.nbytes())
         self.peak_bytes = max(self.peak_bytes, self.live_bytes)
