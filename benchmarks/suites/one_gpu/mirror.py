@@ -22,6 +22,7 @@ from torch.testing._internal.distributed.fake_pg import FakeStore
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring
 from collectives._engine.autograd.dry_run import make_dummy_results
+from collectives._operations.host_values import gather_integers
 from collectives._protocol.plan import Plan, Spec
 from collectives.nn.attention import _gather_document_ids
 from collectives.topology._group import Group
@@ -103,6 +104,18 @@ def document_ids_of_all_ranks(shards: Sequence[Tensor]) -> Iterator[None]:
         return shards
 
     with patch("collectives.nn.attention._gather_document_ids", gather):
+        yield
+
+
+@contextmanager
+def pairs_of_all_ranks(sizes: Sequence[int]) -> Iterator[None]:
+    """Give the losses the other ranks' real batch sizes, instead of copies of this rank's."""
+
+    def gather(*args: Any) -> list[Sequence[int]]:
+        _, *other_values = gather_integers(*args)
+        return [sizes, *other_values]
+
+    with patch("collectives.nn.losses.gather_integers", gather):
         yield
 
 
