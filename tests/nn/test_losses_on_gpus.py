@@ -25,7 +25,7 @@ from tests.support import accelerator
 from tests.support.live_memory import LiveMemory
 
 every_loss = pytest.mark.parametrize("make_loss", [ClipLoss, SigLipLoss])
-MakeLoss = Callable[..., nn.Module]
+MakeLoss = Callable[..., Any]
 
 
 class Kernels(TorchDispatchMode):
