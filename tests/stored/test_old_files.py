@@ -202,6 +202,16 @@ def test_stream(folder: Path, rank: int) -> None:
         list(loader)
 
 
+@pytest.mark.filterwarnings("ignore:'set_vital' is deprecated")
+@pytest.mark.parametrize("folder", FOLDERS[5:], ids=lambda path: path.name)
+@pytest.mark.ranks(1)
+def test_stream_on_fewer_ranks(folder: Path) -> None:
+    loader = make_stream_loader()
+    loader.load_state_dict(torch.load(folder / "stream_0.pt"))
+    with pytest.raises(CheckpointError, match="changed from 2 to 1"):
+        list(loader)
+
+
 @pytest.mark.parametrize("folder", FOLDERS[3:], ids=lambda path: path.name)
 @pytest.mark.ranks(2)
 def test_mixed_steps(folder: Path, rank: int) -> None:

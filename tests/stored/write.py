@@ -10,6 +10,7 @@ files. Never rewrite or edit a released set, because it stands for files that us
 - ``files_4`` adds a checkpoint with mixed steps, a converted ``nn.TransformerEncoder`` and
   ``check_samples``.
 - ``files_5`` adds ``SeededDataset``, an order from the user's own sampler and a stream's rank.
+- ``files_6`` adds a stream's number of ranks.
 """
 
 from __future__ import annotations
