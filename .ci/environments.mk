@@ -34,7 +34,7 @@ python-before-3.15: .venv-cpu/$(CREATED)
 
 # The GitHub workflows set CPU_TORCH=1 to install CPU-only PyTorch, which saves 5 GB in each environment
 # that doesn't use the emulator. We install it with uv, which can find the CPU wheels. pip then sees
-# that torch is already installed and keeps it.
+# that torch is already installed and keeps it. torchvision, which litdata needs, must be the same build.
 install_cpu_torch = $(if $(CPU_TORCH),$(INSTALL) -q -c constraints.txt uv && \
 	$(@D)/bin/python -m uv pip install --python $(@D) --torch-backend cpu --no-deps $(1))
 
@@ -50,25 +50,25 @@ install_cpu_torch = $(if $(CPU_TORCH),$(INSTALL) -q -c constraints.txt uv && \
 .venv-cpu/demo .venv-cpu/test .venv-cpu/installed: .venv-cpu/$(CREATED) pyproject.toml constraints.txt
 	@echo "Installing $(PACKAGES) into .venv-cpu."
 	@echo "This takes a few minutes, or longer if pip downloads torch's CUDA libraries. Later runs skip it."
-	@$(call install_cpu_torch,-c constraints.txt torch)
+	@$(call install_cpu_torch,-c constraints.txt torch torchvision)
 	@$(INSTALL) -qq -c constraints.txt $(REQUIREMENTS)
 	@touch $@ $(INCLUDES)
 
 .venv-cpu: .venv-cpu/installed
 
 # These are the minimum versions declared in pyproject.toml.
-.venv-oldest/installed: VERSIONS = torch==2.13.0 lightning==2.6.0 lightning-fabric==2.6.0 pytorch-lightning==2.6.0
+.venv-oldest/installed: VERSIONS = torch==2.13.0 torchvision==0.28.0 lightning==2.6.0 lightning-fabric==2.6.0 pytorch-lightning==2.6.0
 # The emulator needs headers from the nvidia packages, which must match each torch release's CUDA version.
 .venv-cuda/installed: VERSIONS = torch==2.16.0 torchvision==0.29.2 timm==1.1.0 nvidia-cuda-crt==13.2.86 nvidia-cuda-cccl==13.3.5.0.6 liger-kernel
 .venv-cuda-older/installed: VERSIONS = torch==2.14.1 torchvision==0.29.1 timm==1.1.0 nvidia-cuda-crt==13.0.88 nvidia-cuda-cccl==13.0.85 liger-kernel
 # For real GPUs, use the same torch version as the emulator.
-.venv-gpu/installed: VERSIONS = torch==2.16.0
-UNPINNED := torch|.*lightning.*
+.venv-gpu/installed: VERSIONS = torch==2.16.0 torchvision==0.29.2
+UNPINNED := torch|torchvision|.*lightning.*
 # The pinned release of this library needs a newer torch.
 .venv-oldest/installed: UNPINNED := $(UNPINNED)|pytorch-metric-learning
 WITH_OWN_TORCH := .venv-oldest .venv-cuda .venv-cuda-older .venv-gpu
 $(WITH_OWN_TORCH:=/installed): %/installed: %/$(CREATED) pyproject.toml constraints.txt .ci/environments.mk
-	$(if $(filter .venv-oldest,$(@D)),$(call install_cpu_torch,$(filter torch==%,$(VERSIONS))))
+	$(if $(filter .venv-oldest,$(@D)),$(call install_cpu_torch,$(filter torch%,$(VERSIONS))))
 	grep -vE '^($(UNPINNED))==' constraints.txt > $(@D)/constraints.txt
 	$(INSTALL) -c $(@D)/constraints.txt -e '.[dev]' $(VERSIONS)
 	touch $@
