@@ -7,28 +7,43 @@ than a small layer does.
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
 from operator import attrgetter
 
 from torch import Tensor
 from torch.autograd.graph import saved_tensors_hooks
 
+from .compiler import disable_compile
 from .torch_internals import tensor_version
+from .torch_internals.checkpoints import checkpoint_hook
+
+# Each tensor that a run saved, with its version counter at that time.
+type Saved = list[tuple[Tensor, int]]
+
+
+@dataclass(slots=True, weakref_slot=True)
+class _Slot:
+    """Stands in for a saved tensor in the autograd graph."""
+
+    tensor: Tensor | None
+    version: int
 
 
 class Tape:
-    """Replaces each saved tensor in the autograd graph by its position in a list.
+    """Drops the tensors that are saved while it records, and recomputes them on first use.
 
     Args:
-        recompute: Runs the function again and returns that run's :meth:`intact_tensors`.
+        recompute: Runs the function again, on a new tape, and returns that tape's :meth:`saved`.
     """
 
-    def __init__(self, recompute: Callable[[], dict[int, Tensor | None]]) -> None:
+    def __init__(self, recompute: Callable[[], Saved]) -> None:
         self._recompute = recompute
-        self._recorded: list[Tensor] = []
-        self._versions: list[int] = []
-        self._recomputed: dict[int, Tensor | None] = {}
+        self._recorded: list[_Slot] = []
+        # Only the graph owns the slots, so we don't keep tensors for branches that were discarded.
+        self._slots: list[weakref.ref[_Slot]] = []
 
     @contextmanager
     def recording(self) -> Iterator[None]:
@@ -37,33 +52,44 @@ class Tape:
             with saved_tensors_hooks(self._pack, self._unpack):
                 yield
         finally:
+            for slot in self._recorded:
+                slot.tensor = None
+            self._slots = list(map(weakref.ref, self._recorded))
             self._recorded.clear()
 
     def signature(self) -> list[object]:
         """Describe the tensors recorded so far. Two runs must match to share their tensors."""
-        return list(map(attrgetter("shape", "dtype"), self._recorded))
+        return list(map(attrgetter("tensor.shape", "tensor.dtype"), self._recorded))
 
-    def intact_tensors(self) -> dict[int, Tensor | None]:
-        """Return the recorded tensors by position, with ``None`` for those modified in place."""
-        pairs = enumerate(zip(self._recorded, self._versions, strict=True))
-        return {i: x if tensor_version(x) == version else None for i, (x, version) in pairs}
+    def saved(self) -> Saved:
+        """Return the tensors recorded so far."""
+        return list(map(attrgetter("tensor", "version"), self._recorded))
 
-    def _pack(self, x: Tensor) -> int:
-        self._recorded.append(x)
-        self._versions.append(tensor_version(x))
-        return len(self._recorded) - 1
+    @checkpoint_hook
+    @disable_compile
+    def _pack(self, x: Tensor) -> _Slot:
+        slot = _Slot(x, tensor_version(x))
+        self._recorded.append(slot)
+        return slot
 
-    def _unpack(self, position: int) -> Tensor:
-        if self._recorded:  # The function is computing a gradient itself.
-            return self._recorded[position]
-        if position not in self._recomputed:
-            self._recomputed = self._recompute()
-        x = self._recomputed.pop(position)
-        if x is None:
-            # Autograd skips this check for tensors that go through hooks.
+    @disable_compile
+    def _unpack(self, slot: _Slot) -> Tensor:
+        if slot.tensor is None:
+            self._refill()
+        x = slot.tensor
+        assert x is not None
+        # Autograd skips this check for tensors that go through hooks.
+        if tensor_version(x) != slot.version:
             raise RuntimeError(
                 "one of the variables needed for gradient computation has been modified by an"
                 " inplace operation. Use an out-of-place operation, e.g. y = y / n instead of"
                 " y /= n."
             )
+        if not self._recorded:  # While we record, the function may compute gradients itself.
+            slot.tensor = None
         return x
+
+    def _refill(self) -> None:
+        for reference, saved in zip(self._slots, self._recompute(), strict=True):
+            if (slot := reference()) is not None:
+                slot.tensor, slot.version = saved

@@ -8,9 +8,8 @@ from contextlib import ExitStack, contextmanager
 import torch
 from torch import Tensor
 
-from .._utils.compiler import disable_compile
 from .._utils.rng import RandomStates
-from .._utils.tape import Tape
+from .._utils.tape import Saved, Tape
 from .._utils.torch_internals.fsdp2 import FSDP2Unit
 from ._gradient_cache_checks import (
     EncoderChecker,
@@ -57,15 +56,18 @@ class Chunk:
         # second pass, so it has to happen in this one too, or the two would use different masks.
         self._settings.random_states.restore()
         tape = Tape(self._second_pass)
-        with self._checker.checking(), find_called_units() as self.units, tape.recording():
+        with (
+            self._checker.checking(),
+            find_called_units(self._checker.layers) as self.units,
+            tape.recording(),
+        ):
             output, tensors = self._encode(self._inputs)
             self._signature = tape.signature()
-        self._checker.check_graph(outputs=tensors, inputs=self._inputs)
+        self._checker.check_graph(tensors, self._inputs, uses_fsdp2=bool(self.units))
         self._outputs = self._checker.outputs_to_compare(tensors)
         return output, tensors
 
-    @disable_compile
-    def _second_pass(self) -> dict[int, Tensor | None]:
+    def _second_pass(self) -> Saved:
         """Encode the chunk again, and return the activations for the first pass's graph."""
         check_inputs(self._inputs, self._input_versions)
         tape = Tape(self._second_pass)
@@ -76,7 +78,7 @@ class Chunk:
             _, tensors = self._encode(self._inputs)
             self._checker.check_outputs(self._outputs, tensors)
             check_activations(self._signature, tape.signature())
-            return tape.intact_tensors()
+            return tape.saved()
 
 
 class _Settings:

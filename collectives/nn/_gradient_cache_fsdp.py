@@ -8,9 +8,11 @@ sharding.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING
+
+from torch import nn
 
 from .._group_exchanges import find_exchange
 from .._operations.host_values import CallKey, gather_integers
@@ -22,12 +24,18 @@ if TYPE_CHECKING:
 
 
 @contextmanager
-def find_called_units() -> Iterator[list[FSDP2Unit]]:
-    """Yield a list that has the FSDP2 units that ran in the block, once the block exits."""
+def find_called_units(layers: Collection[nn.Module]) -> Iterator[list[FSDP2Unit]]:
+    """Yield a list that has the encoder's FSDP2 units once the block exits.
+
+    Neither way to find them is complete. The encoder's ``layers`` lack those that a compiled
+    function calls, and FSDP2 doesn't count forward passes that run during backward.
+    """
     called: list[FSDP2Unit] = []
-    before = {unit: unit.forward_marker for unit in fsdp2_units()}
+    counts = {unit: unit.num_forward_passes for unit in fsdp2_units()}
     yield called
-    called += [unit for unit, marker in before.items() if unit.forward_marker != marker]
+    for unit, count in counts.items():
+        if unit.module in layers or unit.num_forward_passes != count:
+            called.append(unit)
 
 
 def largest_count(count: int, units: Sequence[FSDP2Unit]) -> int:

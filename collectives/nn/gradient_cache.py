@@ -73,6 +73,7 @@ def gradient_cache[T](
 
     - The chunks' gradients are accumulated in the parameters' dtype, so prefer mixed precision to
       16-bit parameters.
+    - The activations that a selective checkpoint saves are kept for all chunks.
     - Random numbers from a custom generator object aren't reproduced.
     - On a GPU, an ``nn.LSTM``, ``nn.GRU`` or ``nn.RNN`` with ``dropout=`` reseeds cuDNN for each
       chunk, which costs a host sync in both passes. Don't wrap these layers in your own activation
@@ -98,11 +99,11 @@ def gradient_cache[T](
         ArgumentError: If an input or output doesn't have one row per sample, or if the encoder
             isn't supported. The encoder can't contain a batch norm in training mode, an
             uninitialized lazy layer, a layer that updates its buffers (such as spectral norm), or a
-            DDP, FSDP1 or DeepSpeed module. Under DDP, it also can't use reentrant checkpoints. The
-            backward pass raises this error if an input was modified in place, or if the encoder
-            calls a new trainable layer or returns different values when it's rerun. On an
-            accelerator, comparing the values requires a sync, so they're only compared for the
-            first 8 calls from each line of code, then for the 16th, the 32nd and so on.
+            DDP, FSDP1 or DeepSpeed module. With DDP or FSDP2, it also can't use reentrant
+            checkpoints. The backward pass raises this error if an input was modified in place, or
+            if the encoder calls a new trainable layer or returns different values when it's rerun.
+            On an accelerator, comparing the values requires a sync, so they're only compared for
+            the first 8 calls from each line of code, then for the 16th, the 32nd and so on.
 
     Example:
         >>> encoder = torch.nn.Sequential(torch.nn.Linear(8, 4), torch.nn.Dropout(0.1))

@@ -29,4 +29,4 @@ def test_checks_of_the_gradient_cache_for_each_layer(
             lambda: gradient_cache(model, rows, chunk_size=1).sum().backward()
         )
 
-    assert 0 < count_with(2) - count_with(1) <= 9 + 14 * num_chunks
+    assert 0 < count_with(2) - count_with(1) <= 9 + 20 * num_chunks

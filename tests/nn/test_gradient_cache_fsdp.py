@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+from functools import partial
 
 import pytest
 import torch
@@ -19,6 +20,7 @@ from torch.utils.data import DataLoader
 
 from adapters.lightning import LightningAdapter
 from collectives import Exchange, Ring
+from collectives.errors import ArgumentError
 from collectives.nn import SigLipLoss, gradient_cache
 from tests.support import accelerator
 from tests.support.lightning_runners import make_runtime
@@ -181,6 +183,21 @@ def test_mixed_precision_casts_the_inputs_in_both_passes(rank, world_size):
 
 
 @pytest.mark.ranks(2)
+def test_reentrant_checkpoints_work_around_the_call_but_not_inside(rank, world_size):
+    reference = Towers().text.blocks
+    model = fully_shard(Towers().text.blocks, mesh=cpu_mesh())
+    rows = torch.arange(7.0 * WIDTH).double().sin().view(7, WIDTH).requires_grad_()
+    local = rows.split([5, 2])[rank]
+    cached = partial(gradient_cache, model, chunk_size=CHUNK_SIZE)
+    checkpoint(cached, local, use_reentrant=True).sum().backward()
+    (reference(rows).sum() / world_size).backward()
+    assert_same_gradients(model, reference)
+
+    with pytest.raises(ArgumentError, match="Pass use_reentrant=False"):
+        gradient_cache(partial(checkpoint, model, use_reentrant=True), local, chunk_size=2)
+
+
+@pytest.mark.ranks(2)
 def test_the_second_pass_does_not_gather_the_entire_encoder():
     tower = Tower()
     tower.blocks = nn.Sequential(*[Block(checkpoints=False) for _ in range(10)])
@@ -197,6 +214,13 @@ def test_the_second_pass_does_not_gather_the_entire_encoder():
     gradient_cache(tower, local_batch(0)[1], chunk_size=CHUNK_SIZE).sum().backward()
     assert len(gathered) == 2 * 4 * 10  # Two passes, four chunks and ten blocks.
     assert max(gathered) == 1
+
+
+@pytest.mark.ranks(2)
+def test_a_sharded_logit_scale_is_rejected():
+    scale = fully_shard(nn.Linear(1, 1), mesh=cpu_mesh()).bias
+    with pytest.raises(ArgumentError, match="compute it in that module's forward"):
+        SigLipLoss()(torch.eye(2), torch.eye(2), scale.exp())
 
 
 # ---- A complete job ------------------------------------------------------------------------------

@@ -2,14 +2,21 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 import torch
 
 from . import running_node
 
-# The modules that define a checkpoint's hooks for saved tensors.
-_CHECKPOINT_MODULES = ("torch.utils.checkpoint", "collectives._utils.tape")
+
+def checkpoint_hook[F: Callable[..., object]](pack: F) -> F:
+    """Mark the pack hook of one of our own checkpoints, in the way that PyTorch marks its hooks.
+
+    A selective checkpoint raises an error under any other hook, since it may be offloading tensors.
+    """
+    vars(pack).update(_checkpoint_internal=True, _user_hooks=None)
+    return pack
 
 
 def inside_checkpoint() -> bool:
@@ -23,9 +30,11 @@ def current_checkpoint() -> object:
     The public API can install saved-tensor hooks, but it can't query them.
     """
     hooks: Any = torch._C._autograd._top_saved_tensors_default_hooks(True)  # noqa: FBT003
-    if hooks is not None and getattr(hooks[0], "__module__", "") in _CHECKPOINT_MODULES:
-        return hooks[0]
-    return None
+    if hooks is None:
+        return None
+    pack = hooks[0]
+    is_pytorch = getattr(pack, "__module__", "") == "torch.utils.checkpoint"
+    return pack if is_pytorch or hasattr(pack, "_checkpoint_internal") else None
 
 
 def inside_reentrant_checkpoint() -> bool:

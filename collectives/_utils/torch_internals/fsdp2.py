@@ -75,12 +75,9 @@ class FSDP2Unit:
         return bool(self._group.is_unsharded)
 
     @property
-    def forward_marker(self) -> tuple[int, bool]:
-        """A value that changes when the unit runs forward.
-
-        FSDP2 doesn't count forward passes during backward, but those leave the unit gathered.
-        """
-        return len(self._group._post_forward_indices), self.is_gathered
+    def num_forward_passes(self) -> int:
+        """How often the unit ran since the last backward pass, not counting recomputations."""
+        return len(self._group._post_forward_indices)
 
     @property
     def reshards_after_forward(self) -> bool:
@@ -90,7 +87,7 @@ class FSDP2Unit:
     @property
     def was_resharded_after_forward(self) -> bool:
         """Whether a forward pass freed the gathered parameters since the last backward pass."""
-        return bool(self._group._post_forward_indices) and self.reshards_after_forward
+        return self.num_forward_passes > 0 and self.reshards_after_forward
 
     @property
     def reshards_after_backward(self) -> bool:
