@@ -1,8 +1,8 @@
 """Reduces this rank's logits to the sums that a contrastive loss needs, without communicating.
 
 ``losses.py`` only computes logits through :func:`softmax_sums` and :func:`sigmoid_loss`. They take
-the unscaled features, and their results don't depend on how the logits are tiled or rounded, so a
-fused kernel could replace either one. Both are implemented in plain PyTorch:
+the unscaled features and don't expose any tiles, so a fused kernel could replace either one. Both
+are implemented in plain PyTorch:
 
 ``_logits_tiles``    splits the logits into tiles, and does the matrix multiplications
 ``_logits_softmax``  reduces the tiles for the softmax loss

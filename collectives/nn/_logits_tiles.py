@@ -68,15 +68,15 @@ class Centering(NamedTuple):
     """Constants that avoid most of bf16's rounding error. Neither one needs a gradient.
 
     bf16 rounds a logit of 90 to a multiple of 0.5, which changes its exponential by up to 28%. So
-    we subtract the mean diagonal product inside the matrix multiplication, before it rounds. Scaled
-    features would also have to be rounded again, unless the scale is a power of two. The tiles
-    therefore contain ``factor * (rows @ columns.T + bias)``.
+    we subtract the mean logit inside the matrix multiplication, before it rounds. Multiplying the
+    rows by the scale would round them again, so we only multiply them by a power of two, and apply
+    the rest afterward. The tiles therefore contain ``factor * (rows @ columns.T + bias)``.
 
     Attributes:
         factor: The rest of the scale, after moving a power of two into the rows. Its shape is
             ``(1,)``, because a 0-dim tensor would be rounded to the tile's dtype.
-        bias: The negated mean diagonal product, repeated for each column so that cuBLAS can add it
-            without another pass over the tile.
+        bias: The negated mean of ``rows @ columns.T``, repeated for each column so that cuBLAS can
+            add it without another pass over the tile. It has at least one element.
     """
 
     factor: Tensor
@@ -85,7 +85,7 @@ class Centering(NamedTuple):
     def undo(self, x: Tensor, counts: Tensor | None = None) -> Tensor:
         """Convert centered logits, or sums of ``counts`` of them, to actual logits in float32."""
         factor = self.factor if counts is None else self.factor * counts
-        return torch.addcmul(x, factor, self.bias[:1], value=-1)
+        return x.float() - factor * self.bias[:1].float()
 
 
 class Tile(NamedTuple):
@@ -93,7 +93,7 @@ class Tile(NamedTuple):
 
     Attributes:
         rows: The scaled rows. If the columns are in fp16, the rows are in float32, because their
-            gradient is divided by the scale and could underflow.
+            gradient is ``scale`` times smaller than the features' and could underflow.
         columns: The columns followed by padding, or the slice of them that belongs to this tile.
         centering: How the logits are centered. This is only used for bf16.
         num_columns: The number of columns in the full matrix, without the padding.
@@ -219,7 +219,7 @@ def prepare_matrix(logits: Logits, tile_growth: int = 1) -> Tile:
 
     centering = None
     if columns.dtype == torch.bfloat16:
-        rows, centering = _scale_and_center(rows, columns, scale, offset)
+        rows, centering = _scale_and_center(rows, columns, scale)
     else:
         rows = scale * upcast(rows)
     if columns.dtype == torch.float16 and not _can_multiply_in_fp16(rows):
@@ -227,15 +227,13 @@ def prepare_matrix(logits: Logits, tile_growth: int = 1) -> Tile:
     return Tile(rows, columns, labels, negative_labels, centering, offset, num_columns, width)
 
 
-def _scale_and_center(
-    rows: Tensor, columns: Tensor, scale: Tensor, offset: int
-) -> tuple[Tensor, Centering]:
+def _scale_and_center(rows: Tensor, columns: Tensor, scale: Tensor) -> tuple[Tensor, Centering]:
     """Return the rows in bf16, multiplied by a power of two, and the matching constants."""
     factor = (scale.detach()[None] + _TINY).frexp().mantissa  # The scale may be zero.
     rows = (scale / factor * rows).bfloat16()
-    paired = columns.narrow(0, offset, len(rows))
-    trace = torch.dot(rows.detach().flatten(), paired.detach().flatten())
-    return rows, Centering(factor, bias=trace.expand(len(columns)) / -max(len(rows), 1))
+    total = torch.dot(rows.detach().sum(0), columns.detach().sum(0))
+    width = max(len(columns), 1)
+    return rows, Centering(factor, bias=total.expand(width) / -(max(len(rows), 1) * width))
 
 
 def _can_multiply_in_fp16(rows: Tensor) -> bool:

@@ -202,6 +202,40 @@ def test_bf16_gradients_of_similar_pairs(make_loss: MakeLoss, pairs: int, dim: i
     check_bf16_error(make_loss, torch.device("cpu"), pairs, dim)
 
 
+@pytest.mark.parametrize(
+    ("make_loss", "scale", "num_hard"), [(ClipLoss, 100.0, 16), (SigLipLoss, 20.0, 0)]
+)
+def test_bf16_gradients_of_a_trained_model(
+    make_loss: MakeLoss, scale: float, num_hard: int
+) -> None:
+    """Most pairs match well, so the gradient comes from logits that are far below the diagonal."""
+    image, noise = torch.randn(2, 128, 256, generator=torch.Generator().manual_seed(0))
+    text = image + noise / 2
+    text[:num_hard] = noise[:num_hard]
+    features = [normalize(x).bfloat16() for x in (image, text)]
+    loss = partial(make_loss(), logit_scale=scale, logit_bias=-10.0)
+    exact = results(loss, [x.double() for x in features])
+    assert relative_error(results(loss, features)[1:], exact[1:]) <= 1.2e-2
+
+
+@every_loss
+def test_empty_batch_in_bf16(make_loss: MakeLoss) -> None:
+    features = torch.empty(0, 8, dtype=torch.bfloat16)
+    loss, *gradients = results(make_loss(), [features, features, torch.ones(()), torch.ones(())])
+    assert [x.sum().item() for x in (loss, *gradients)] == [0] * 5
+
+
+@pytest.mark.slow
+@every_loss
+@pytest.mark.filterwarnings("ignore:Attempted to insert a get_attr Node")  # Raised in linearize.
+def test_linearize_in_bf16(make_loss: MakeLoss) -> None:
+    image, text = similar_pairs(5, 8, torch.bfloat16)
+    loss = partial(make_loss(), text_features=text, logit_scale=10.0)
+    _, derivative = torch.func.linearize(loss, image)
+    expected = (torch.func.grad(loss)(image) * text).sum(dtype=torch.float32)
+    torch.testing.assert_close(derivative(text), expected, rtol=0.05, atol=0.02)
+
+
 @pytest.mark.slow
 @accelerator.ranks(1)
 def test_bf16_gradients_of_similar_pairs_on_accelerators() -> None:
