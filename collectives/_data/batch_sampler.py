@@ -335,8 +335,8 @@ class _Pass(Iterator[list[int]]):
             "set_epoch was called after this pass began, so a resumed epoch would get the wrong"
             " samples",
             "Under a Trainer, give the sampler an Exchange with LightningAdapter(self), adding"
-            " group=torch.distributed.group.WORLD if you use tensor parallelism; in a custom loop,"
-            " call set_epoch before iter(loader) and before its first state_dict().",
+            " group=lambda: torch.distributed.group.WORLD if you use tensor parallelism; in a"
+            " custom loop, call set_epoch before iter(loader) and before its first state_dict().",
         )
 
     def state_dict(self) -> dict[str, Any]:

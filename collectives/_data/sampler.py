@@ -138,8 +138,8 @@ def check_whole_job(exchange: Exchange, operation: str) -> None:
             f" {exchange.size}, so it's unclear whether the other ranks need the same samples or"
             " different ones",
             "Pass an Exchange whose Mesh covers all ranks, e.g. by giving its adapter"
-            " group=torch.distributed.group.WORLD, and set replicate= to the axes whose ranks share"
-            " a sample, or to () if none do.",
+            " group=lambda: torch.distributed.group.WORLD, and set replicate= to the axes whose"
+            " ranks share a sample, or to () if none do.",
         )
 
 

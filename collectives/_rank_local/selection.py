@@ -14,8 +14,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 from .._operations.host_values import CallKey, gather_json
 from .._training.ddp import named_tensors
-from .._utils.pickling import pickled_class
 from .._utils.duck_typing import is_instance
+from .._utils.pickling import pickled_class
 from .._utils.reporting import abbreviate, rank_error, see_docs
 from .._utils.torch_internals import ignored_by_ddp, is_fsdp1_or_zero_module, set_ignored_by_ddp
 from ..errors import ContextError

@@ -410,9 +410,15 @@ def _mesh_group(strategy: object, axis: str | None) -> ProcessGroup | None:
     split_dimensions = sum(size > 1 for size in mesh.shape)
     if not has_tensor_parallelism and split_dimensions <= 1:
         return None
+    hint = ""
+    if sizes.get("data_parallel") == 1:  # This is ModelParallelStrategy's default on one node.
+        hint = (
+            f" If your model isn't tensor parallel, pass data_parallel_size={mesh.size()} and"
+            " tensor_parallel_size=1 to the strategy, and ignore the rest of this message."
+        )
     raise ContextError(
         f"mesh_axis is required because some ranks in {kind}'s device mesh {sizes} may have the"
-        f" same batch {at_rank(_global_rank())}: expected one of {names}. Pass"
+        f" same batch {at_rank(_global_rank())}: expected one of {names}.{hint} Pass"
         " mesh_axis='data_parallel' to the adapter to exchange between ranks with different"
         " batches, or group=lambda: torch.distributed.group.WORLD to exchange across all ranks,"
         " including those with the same batch."

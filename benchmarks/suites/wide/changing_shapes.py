@@ -75,7 +75,7 @@ def _clip(ring: Exchange) -> Job:
     return with_backward(job, ring)
 
 
-def _attention(ring: Exchange) -> Job:
+def _attention(method: Literal["auto", "ring"], ring: Exchange) -> Job:
     def rival(qkv: Tensor) -> Tensor:
         by_token = qkv[1:].movedim(3, 0)
         gathered = plain.all_gather_with_grad(by_token.flatten(1).contiguous())
@@ -84,7 +84,7 @@ def _attention(ring: Exchange) -> Job:
 
     job = Job(
         lambda step: random_view((3, 1, 4, *new_shape(step, 64, 32))),
-        ours=lambda qkv: ring_attention(qkv[0], qkv[1], qkv[2], ring, shapes="same", method="ring"),
+        ours=lambda qkv: ring_attention(qkv[0], qkv[1], qkv[2], ring, shapes="same", method=method),
         rival=rival,
     )
     return with_backward(job, ring)
@@ -97,5 +97,6 @@ JOBS: Jobs = {
     "`all_to_all` for experts, new shapes": _experts,
     "`halo_exchange`, new shapes, backward": _halo,
     "`ClipLoss`, new shapes, backward": _clip,
-    "attention on a ring, new shapes, backward": _attention,
+    "`ring_attention`, new shapes, backward": partial(_attention, "auto"),
+    'the same with `method="ring"`': partial(_attention, "ring"),
 }

@@ -159,7 +159,7 @@ def test_last_batch_that_is_too_small_is_rejected(tmp_path):
 
 @pytest.mark.parametrize("streams", [5, 7, 20])
 def test_streams_must_divide_the_batch_size(streams):
-    with pytest.raises(ValueError, match="cannot reshape"):
+    with pytest.raises(ValueError, match="must divide batch_size=12"):
         recipe("shard_order")([70] * 12, 12, streams)
 
 
