@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 from torch import nn
 
@@ -59,5 +59,5 @@ def resharding(units: Sequence[FSDP2Unit]) -> Iterator[None]:
 
 
 @disable_compile
-def _reshard(module: FSDPModule, _args: object, _output: object) -> None:
-    module.reshard()
+def _reshard(module: nn.Module, _args: object, _output: object) -> None:
+    cast("FSDPModule", module).reshard()
