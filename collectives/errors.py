@@ -61,6 +61,15 @@ class CheckpointError(CollectivesError, RuntimeError):
 class ExchangeError(CollectivesError, RuntimeError):
     """Base class for communication failures.
 
+    The message lists each rank's call. With more than 32 ranks, only the first two, the last two
+    and the reporting rank print this list. In it:
+
+    - ``step 1/5`` is the Trainer's epoch 1, batch 5. Evaluation adds ``dataloader_idx`` and
+      ``batch_idx``, so ``step 0/-1/0/2`` is batch 2 of the first loader, before any training batch.
+    - ``'adapter checks'`` and ``'rank_local checks'`` are the library's own exchanges.
+    - Exchange numbers such as ``#2`` also count those, and one call can take multiple exchanges, so
+      the numbers may differ across ranks.
+
     Attributes:
         is_rank_lost: Whether a rank has died, or is on another node and unreachable. If so, a
             collective (e.g. for saving a distributed checkpoint) will fail or block until it times

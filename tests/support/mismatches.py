@@ -47,7 +47,7 @@ TOPOLOGIES: dict[str, Cartesian] = {
 ALL = tuple(TOPOLOGIES)
 RINGS = ("pair", "ring", "line")
 
-# The mismatches that we can't detect. docs/limits.md lists the same ones.
+# The mismatches that we can't detect. docs/rare_cases.md lists the same ones.
 PEERS = "Calls with different peers"
 VALUES = "Arguments that only affect the local computation"
 BACKWARD_ONLY = "Calls that only communicate in backward"

@@ -36,7 +36,7 @@ from .ranks import run_on_rank
 from .reference import run_single_process
 
 # The only cases that are allowed to be silently wrong. Each string is the start of an entry in
-# docs/wrong_results.md.
+# docs/wrong_results.md or docs/rare_cases.md.
 SKIPPED = "`torch.autograd.grad` misses other ranks' contributions"
 OTHER_PASS = "A gradient arrives in the wrong backward pass"
 NOT_RECOMPUTED = "A reentrant checkpoint with no inputs that require grad"
