@@ -25,6 +25,10 @@ def scan_states(decay: Tensor, state: Tensor, exchange: Exchange, *, axis: Axis 
     exchanges on ``n`` ranks. The sequence starts on the first rank of the axis, even if the axis is
     periodic. Inputs in fp16 and bf16 are combined in float32 and rounded once.
 
+    If your fused kernel accepts an initial state, run it from zero, call this function, and run it
+    again from the result. For causal linear attention, the state is ``k.T @ v`` and the decay is
+    one. The shards can have different lengths.
+
     Every rank must call this with the same shapes. Gradients flow to ``decay`` and ``state`` on the
     preceding ranks. If any rank might not use the result, call ``join`` on the loss. If a rank's
     shard is empty, pass ones for ``decay`` and zeros for ``state``.

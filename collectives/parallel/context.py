@@ -47,14 +47,41 @@ def context_parallel[M: nn.Module](
     single process would compute for the same batch. The parameter gradients also match, once DDP or
     FSDP2 has averaged them over all ranks.
 
-    ``generate`` isn't sharded. The parameters, ``state_dict`` keys and model config don't change.
-    Before the first layer, every forward pass gives the ranks the same random state and triggers a
-    device-to-host synchronization. On the first forward pass, a transformers model also runs its
-    layers on a few test tokens to determine how each layer can be sharded.
+    The parameters, ``state_dict`` keys and model config don't change. Before the first layer, every
+    forward pass gives the ranks the same random state and triggers a device-to-host
+    synchronization. Generation isn't sharded. That applies to ``generate``, passing a cache, and
+    ``use_cache=True`` without ``labels``, and these calls trigger a warning during training.
+
+    On the first forward pass, a transformers model runs its layers on a few test tokens to
+    determine how each one can be sharded:
+
+    - Attention runs the code of :func:`~collectives.nn.ring_attention` if the model uses
+      ``attn_implementation="sdpa"`` with no dropout, softcap or attention sinks. The mask must hide
+      only padding, or be causal with an optional sliding window. A causal mask can have padding or
+      packed documents, but not both.
+    - Otherwise, each rank calls the model's own attention function on the full sequence for some of
+      the heads. If there are fewer heads than ranks, or it's a custom function, the ranks gather
+      the keys and values instead. To avoid a dense mask on GPUs, use flash or flex attention (both
+      are untested).
+    - Short causal convolutions exchange halos, and recurrences are split by heads.
+    - Any other layer runs on sharded tensors, which is slower. So does a layer with hooks or custom
+      modules, which see full-size tensors. This applies to every layer if you override the
+      backbone's ``forward`` without setting ``use_cache=False``.
+
+    Liger's and the Hugging Face Hub's kernels run inside the layers, but modules that receive
+    sharded tensors, such as the final norm, fall back to PyTorch. This is only tested on emulated
+    GPUs, with Liger's RMSNorm and stand-ins for other kernels.
 
     Without a process group, the model runs unsharded. If you deep-copy or pickle the model, the
     copy is also converted. A copy of a submodule, such as a layer or the backbone, contains only
     that submodule and runs unsharded.
+
+    To compile the model, call ``layer.compile()`` on each transformer layer, before or after
+    converting. ``model.compile()`` also works, but the compiler then has more code to trace. If you
+    use ``torch.compile(model)`` instead, convert the model first. You can't use ``fullgraph=True``,
+    since the graph breaks at attention and around each block. The embedding, head, loss and any
+    layers with your own hooks run eagerly. This is tested with Llama on CPUs, using the ``eager``
+    and ``aot_eager`` backends.
 
     Args:
         model: A transformers decoder, encoder or vision-language model with any head, or a PEFT
@@ -63,20 +90,25 @@ def context_parallel[M: nn.Module](
             forward pass.
         axis: The mesh axis to shard sequences along. You can omit it if the topology has only one
             axis. If you pass two axes, keys and values go around a ring along the first, and the
-            heads are divided along the second.
+            heads are divided along the second. In that case, keep ``method="auto"`` and pass both
+            axes as the sampler's ``replicate``.
         method: The attention algorithm for a transformers text model, as in
-            :func:`~collectives.nn.ring_attention`. Its code runs if the model uses SDPA, has no
-            attention dropout, and only needs causal, padding, document or sliding-window masking.
-            Otherwise, each rank runs the model's own attention function on some of the heads.
+            :func:`~collectives.nn.ring_attention`.
         embedding: The submodule that embeds the tokens as ``(batch_size, seq_len, features)``. Its
             output is sharded, and the rest of the model runs on sharded tensors. Attention stays
-            sharded if it uses ``scaled_dot_product_attention``.
+            sharded if it uses ``scaled_dot_product_attention``. Handwritten attention gathers what
+            it needs, unless you split it by head with :func:`local_map`. Run decoding loops on all
+            ranks, unless they're in a method named ``generate``. For an encoder-decoder model,
+            choose the side to shard, e.g. ``model.model.decoder.embed_tokens``.
         fused_loss: Whether to compute the loss in chunks of tokens. This applies to calls with
             ``labels`` when the loss requires grad or the model is in training mode. The loss and
             its gradients are unchanged, but the returned ``logits`` have only a shape, and using
-            their values raises an error. If the model needs the logits for anything other than
-            cross-entropy, the forward pass raises an error. If your subclass's label argument
-            isn't named ``labels``, the loss isn't fused and you get regular logits.
+            their values raises an error. The result is exact with scaled or capped logits, a bias,
+            LoRA on the head, ``num_items_in_batch``, or a custom ``loss_function`` that ends in
+            ``cross_entropy``. Anything that needs the full logits, such as a z-loss, DoRA or a
+            backward hook on the head, raises an ``ArgumentError``. The loss isn't fused if your
+            subclass's label argument isn't named ``labels``, or if a transformers Trainer has
+            ``label_smoothing_factor`` or ``compute_loss_func``.
 
     Returns:
         ``model``.

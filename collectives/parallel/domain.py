@@ -57,7 +57,11 @@ def domain_parallel[M: nn.Module](
     Parameter gradients match the single-process gradients once they're **averaged** across these
     ranks, which DDP does for you. All other gradients are exact on every rank. On each call, the
     first rank's random state is copied to the others, so that stochastic depth, channel dropout and
-    noise are the same everywhere.
+    noise are the same everywhere. Simulated ranks share one random generator, so test these layers
+    in real processes.
+
+    Batch norm doesn't combine statistics across a data-parallel axis, and ``SyncBatchNorm`` gathers
+    its input.
 
     If ``exchange`` has ``verify=False``, you can capture a step in a CUDA graph after warming it
     up. This requires torch 2.14 or later.
@@ -71,7 +75,8 @@ def domain_parallel[M: nn.Module](
             argument with the most dimensions is treated as the input, and the first one wins a tie.
         exchange: The Exchange whose mesh the input is split over.
         dims: Maps each dimension you want to split to a mesh axis, e.g. ``{2: "y", 3: "x"}``.
-        methods: The methods that should split their input, e.g. ``("encode", "decode")``.
+        methods: The methods that should split their input, e.g. ``("encode", "decode")``. With
+            Fabric, also call ``mark_forward_method`` for them, as you would without the conversion.
 
     Returns:
         ``model``.

@@ -61,6 +61,31 @@ class HFTrainerAdapter(Adapter):
     loaders seed their workers and split the data. While a prepared scheduler is stepping or a
     stateful loader is recording its position, Accelerate's global state also counts replicas.
 
+    If you customize the Trainer:
+
+    - ``trainer.accelerator`` counts replicas in ``num_processes``, ``gather`` and ``reduce``.
+      ``trainer.args.world_size``, ``accelerator.state``, ``torch.distributed``, accelerate's
+      module-level functions and ``eval_steps_per_second`` still count individual ranks.
+    - ``compute_loss_func`` and ``preprocess_logits_for_metrics`` receive sharded tensors. Use the
+      latter to reduce the logits, e.g. with ``argmax``, or every rank will store them in full.
+    - Callbacks must call the model on all ranks, except for ``generate``. The model runs unsharded
+      again after ``accelerator.end_training()`` or :func:`remove_parallelism`, but not after
+      ``accelerator.unwrap_model``.
+    - With ``model_init``, convert the model inside that function, except on the first call, before
+      the Exchange exists.
+
+    These settings raise an error, because the adapter couldn't guarantee single-process results:
+
+    - DeepSpeed, Megatron-LM, XLA, or accelerate's ``parallelism_config``, which track replicas in
+      their own way
+    - Multiple GPUs in one process (``DataParallel``)
+    - ``train_sampling_strategy="batch_rebalance"``
+    - Trainers that generate their own samples, such as ``GRPOTrainer``
+    - Sentence Transformers losses with ``gather_across_devices=True``
+    - transformers before 5.20, accelerate before 1.15, or a version that's missing a method that
+      the adapter overrides
+    - Converting the model without passing ``replicate``
+
     Args:
         trainer: A ``transformers.Trainer``, a subclass such as TRL's ``SFTTrainer``, or an
             ``accelerate.Accelerator``.
@@ -71,9 +96,8 @@ class HFTrainerAdapter(Adapter):
 
     Raises:
         ArgumentError: If ``trainer`` isn't a Trainer or an Accelerator, or if you use ``replicate``
-            with a setup that wouldn't give exact results, such as DeepSpeed, a
-            ``parallelism_config`` or ``GRPOTrainer``. The Trainer also raises this error later if
-            its model wasn't converted along these axes.
+            with an unsupported setting. The Trainer also raises this error later if its model
+            wasn't converted along these axes.
         ContextError: If the Trainer is inconsistent with ``torch.distributed`` or the launcher.
 
     Example:

@@ -280,9 +280,11 @@ def test_memory_of_the_mesh_in_the_guide() -> None:
 
     _, *ours = cuda_emulator.communicators()
     mib_by_size = {c.size: c.memory // 2**20 for c in ours}
-    rows = docs.table("docs/gpus.md", "Communicator memory usage")[-3:]
-    shown = [int(row[-1].replace(",", "")) for row in rows]
-    assert shown == [mib_by_size[size] for size in (4, 2, 8)]
+    rows = docs.table("docs/gpus.md", "Communicator memory usage")
+    collective, send, receive = (int(mib) for _, mib in rows)
+    assert mib_by_size == {4: 3 * (send + receive), 2: collective, 8: collective}
+    section = docs.sections("docs/gpus.md")["communicator-memory-usage"]
+    assert f"takes {sum(mib_by_size.values()):,} MiB" in section
 
 
 class Contrastive(lightning.LightningModule):

@@ -69,7 +69,7 @@ def test_unet_matches_single_process(ndim: int, shape: tuple[int, ...]) -> None:
     check_model(UNet(ndim).double(), x.double(), shape)
 
 
-# docs/parallel/fields.md lists these architectures.
+# docs/parallel/fields.md counts these architectures, and links here.
 TIMM_MODELS = [
     "resnet18",
     "resnet26d",

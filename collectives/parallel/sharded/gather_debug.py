@@ -46,7 +46,11 @@ def set_gather_debug_mode(mode: DebugMode, min_bytes: int = 2**20) -> None:
 
     Gathering gives exact results, but every rank temporarily stores the full tensor. This setting
     applies to the entire process and must be the same on all ranks. It doesn't affect
-    :func:`full_tensor`.
+    :func:`full_tensor`, so call that for an intentional gather.
+
+    Two cases briefly allocate a full-size tensor without being reported: random functions such as
+    ``randn_like``, and the backward pass of a matrix product with a plain tensor that sums over the
+    sharded dimension. For masked pooling, write ``(y * mask).sum(1)`` instead.
 
     Args:
         mode: "warn", the default, emits a ``GatherWarning`` once per operation and line of code.

@@ -93,18 +93,21 @@ class ShardedTensor(Tensor):
 
     All ranks that share the tensor must run the same operations on it and compute the same loss.
     Any plain tensor you combine it with must be identical on those ranks, and a check raises
-    ``ExchangeMismatch`` if it isn't. Parameters and 0-D tensors aren't checked, and on GPUs the
-    check only runs in a converted model's first few calls. After ``backward()``, the **mean** of a
-    parameter's ``grad`` across ranks, which is what DDP computes, equals the single-process
-    gradient.
+    ``ExchangeMismatch`` if it isn't. The check communicates and covers every value, with a 5%
+    tolerance for floats. It skips parameters, Python numbers and 0-D tensors. On GPUs, it only
+    covers a converted model's first three training and evaluation steps. After ``backward()``, the
+    **mean** of a parameter's ``grad`` across ranks, which is what DDP computes, equals the
+    single-process gradient.
 
     Unlike with ``DTensor``, :func:`to_local` and :func:`full_tensor` are functions rather than
     methods. They also accept plain tensors, which is what you get instead of sharded ones when
     running on a single rank.
 
-    A sharded tensor doesn't have its own storage, so ``data_ptr`` and DLPack raise an error, as do
-    forward-mode AD and ``torch.func``. ``numpy()`` returns a read-only copy. See :func:`shard` for
-    an example.
+    A sharded tensor doesn't have its own storage, so ``data_ptr``, DLPack, ``plain.data = y`` and
+    ``torch.distributed`` collectives raise an error. So do forward-mode AD, ``torch.func`` and
+    double backward through ring attention. On GPUs, wrap any other ``create_graph=True`` call in
+    ``torch.autograd.set_multithreading_enabled(False)``. ``numpy()`` returns a read-only copy. See
+    :func:`shard` for an example.
     """
 
     # Use a slot, because other tensor subclasses copy and replace their instances' __dict__.
