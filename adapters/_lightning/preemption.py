@@ -48,6 +48,11 @@ class Preemption(Callback):
     handlers that Lightning calls. If validation was interrupted, the resumed run repeats it.
     All of this also applies to a single device.
 
+    These checks make the ranks wait for each other between batches, for up to the strategy's
+    ``timeout``. If one rank makes a blocking ``torch.distributed`` call, its peers must therefore
+    make the matching call in the same batch, or the job will hang. For the same reason, don't
+    change the number of validation batches on only some ranks.
+
     During validation, the ranks only check for signals if they're known to have the same number of
     batches. A streaming dataset may run out early on one rank, which would then be blocked in one
     of Lightning's collectives.
@@ -55,7 +60,13 @@ class Preemption(Callback):
     If validation changes the weights, as ``WeightAveraging`` and schedule-free optimizers do, a
     signal waits until validation has finished and restored them. If an exception ends such a
     validation, saving a checkpoint raises :class:`~collectives.errors.CheckpointError`. To detect
-    the change, the callback computes checksums of the weights before each validation.
+    the change, the callback computes checksums of the weights before each validation, so it works
+    with any callback or hook. A signal that arrives during the sanity check is handled after the
+    first training batch.
+
+    Lightning skips ``on_train_end`` if a resumed run has no steps left, and that's where
+    ``EMAWeightAveraging`` copies its average into the module. So take the final weights from the
+    checkpoint, whose ``state_dict`` has the average.
 
     As in plain Lightning, a run that's stopped by SIGTERM exits with code 0. Unless you use
     :func:`~collectives.global_batch_sampler`, a loader without ``state_dict`` starts from the

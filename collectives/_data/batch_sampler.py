@@ -52,12 +52,38 @@ def global_batch_sampler(
     Lightning and Fabric keep this sampler instead of adding their own, and reshuffle it every
     epoch. In a custom training loop, call ``sampler.set_epoch(epoch)`` before every epoch.
 
+    A resumed Trainer continues an epoch that ``max_steps`` or ``max_time`` cut short, so
+    ``on_train_epoch_end`` runs for it again. If all training loaders use this sampler, it also
+    repeats any batches whose gradients were still being accumulated.
+
+    If you pass your own sampler:
+
+    - Its order must be the same on all ranks and in every run, so it shouldn't iterate over a set
+      of strings. It also can't depend on earlier epochs, e.g. by shuffling a list in place.
+    - Every rank runs the entire sampler and keeps the epoch's indices in memory. Starting an epoch
+      can take three runs, although a ``WeightedRandomSampler`` only draws once. Instead of a
+      ``RandomSampler`` or ``SubsetRandomSampler``, pass the dataset or a ``Subset``, which we
+      shuffle without listing its indices.
+    - The number of training batches may change between epochs, but then
+      ``estimated_stepping_batches`` is only an estimate. Give a validation loader the same batches
+      in every epoch.
+
+    Without a Trainer, we match the ranks' samplers by the order in which they're first used in an
+    epoch. If only some ranks read or peek at a loader, and another one has the same ``batch_size``
+    and ``shuffle``, set ``exchange.check_samples = False``.
+
     Args:
         dataset: A map-style dataset, which must be the same on all ranks. To choose the order, pass
             a sampler instead, such as a ``WeightedRandomSampler``, or a function that returns one
             for a given epoch. Every rank runs it under global generators that are seeded from
-            ``seed`` and the epoch, after calling its ``set_epoch`` if it has one.
+            ``seed`` and the epoch, after calling ``set_epoch`` on it or, if it doesn't have that
+            method, on any samplers that it wraps. If the function passes a seed to its sampler, add
+            the epoch, or every epoch will have the same order. The function may also return a list
+            or a generator. That's how you pass fixed indices, since a bare list or tensor counts as
+            a dataset.
         exchange: An Exchange over all ranks in the job. The ranks don't need to be running yet.
+            With a Trainer, it needs a ``LightningAdapter``. In a DataModule, create one in
+            ``setup`` with ``LightningAdapter(self.trainer)``.
         batch_size: The number of samples per step, summed over all ranks. Pass ``None`` if your
             sampler yields batches, each of which then becomes a global batch.
         replicate: Required. The mesh axis or axes whose ranks get the **same** samples, or ``()``
@@ -196,8 +222,26 @@ class GlobalBatchSampler(DistributedSampler[list[int]]):
     def resume_from(self, state: dict[str, Any]) -> None:
         """Make the next pass continue from a ``StatefulDataLoader``'s saved state.
 
-        Unlike the loader's ``load_state_dict``, this works with any number of workers, and with a
-        different batch size. It doesn't restore any state that the dataset saved.
+        Unlike the loader's ``load_state_dict``, this works with any number of workers. You can also
+        change ``batch_size``, if the number of samples that the epoch has used is a multiple of the
+        new size. We can't see your loop's gradient accumulation, so adjust that yourself.
+
+        This doesn't restore any state that the dataset saved. For that, restore the loader itself,
+        which needs the same ``num_workers``: add it to the state that you pass to ``fabric.load``,
+        or call its ``load_state_dict``.
+
+        Both ways replace the sampler's position, so you can also go back to an earlier state, e.g.
+        after a loss spike. Leave the loop first. With workers, a loader that has already run keeps
+        saving its old position until you start the next loop, unless you restored the loader
+        itself.
+
+        If you want to look at a batch, do that before restoring the state, and in Fabric, on all
+        ranks or before ``setup_dataloaders``. Fabric counts every loop as a new epoch, even one
+        that only reads a batch, and torchdata only applies a loaded state to the next loop. After
+        this call, you get an error if looking at a batch would skip any samples. But if you saved
+        at an epoch's last batch, it ends that epoch without an error, so the sampler gets one epoch
+        ahead of your loop. If your Fabric loop ends its epochs early, call ``set_epoch`` in it too,
+        since we can't tell that from looking at a batch.
         """
         position, num_unsaved, is_finished = read_loader_state(state)
         if STATE_KEY not in position:

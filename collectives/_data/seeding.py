@@ -71,15 +71,21 @@ class SeededDataset[T](Dataset[T]):
     Before loading a sample, this wrapper seeds the global CPU generators of PyTorch, NumPy and
     ``random`` from the sampler's seed, the epoch and the sample's position in the epoch. So a
     resumed run sees the same data as an uninterrupted one, and ranks that share a sample augment it
-    in the same way. Without workers, it then restores the generators, so don't load batches in a
-    background thread. See :doc:`/howto/resuming`.
+    in the same way. Without workers, it then restores the generators, so use workers if a
+    background thread reads the loader, as some prefetchers do. That thread would otherwise share
+    the global generators with your training step. See :doc:`/howto/resuming`.
+
+    If you train on multiple loaders, give each sampler its own ``seed``, or their samples will get
+    the same random numbers at the same position. A random ``collate_fn``, such as MixUp or token
+    masking, is seeded in workers. Without workers, wrap it in :meth:`seeded_collate`.
 
     Pass the wrapper directly to a ``DataLoader`` whose ``batch_sampler`` comes from
     :func:`global_batch_sampler`. Reading or setting an attribute on it reads or sets the dataset's.
 
     Args:
         dataset: A map-style dataset. If it has ``__getitems__``, we call that with one index at a
-            time. Any generator that it created itself isn't seeded.
+            time. Any generator that it or a transform created isn't seeded, so reseed that in
+            ``__getitem__``, e.g. with ``random.getrandbits(32)``.
 
     Raises:
         ArgumentError: If the dataset isn't map-style, or if anything but that DataLoader asks for a

@@ -52,6 +52,13 @@ def gossip_(
     update isn't recorded by autograd. It sends one message per edge for each dtype. fp16 and bf16
     parameters are sent in their own dtype, averaged in float32 and rounded once.
 
+    If skipping a Schedule's graphs would stop some ranks from ever mixing, you get an error the
+    second time in a row that ``step`` advances by the same amount. ``neighbor_all_reduce`` has the
+    same check, except in compiled code. You can still repeat a step, e.g. once per layer, or jump
+    to another one when you resume. To pick graphs yourself, e.g. at random, pass a ``step`` below
+    the period, which we don't check. We also miss irregular strides, such as a ``batch_idx`` that
+    starts over after two rounds.
+
     Args:
         params: A module, or an iterable of floating-point or complex tensors. If you pass a module,
             its floating-point buffers (e.g. batch norm statistics) are also averaged, and the
@@ -66,7 +73,8 @@ def gossip_(
             skipping graphs that the ranks need in order to mix.
         ArgumentError: If a tensor can't be averaged in place (e.g. because ranks share its memory),
             or if DDP already averages its gradient. With a Trainer or Fabric, call
-            :func:`~collectives.independent_replicas` first.
+            :func:`~collectives.independent_replicas` first. In a custom loop, we only detect DDP if
+            you pass the wrapper itself.
         ExchangeError: If communication fails. In that case, the parameters are left unchanged.
 
     Example:

@@ -45,7 +45,8 @@ def rank_local(
       pass ``sampler=collectives.distributed_sampler(...)`` to each ``DataLoader``. If each rank has
       its own dataset, pass ``use_distributed_sampler=False`` to the Trainer.
     - Gradient clipping uses the norm of the full model. An fp16 overflow skips the step on all
-      ranks, so every rank must step its optimizer at the same time.
+      ranks, so every rank must step its optimizer at the same time. Muon and Adafactor operate on
+      entire matrices, so they won't match a single process on a sliced tensor.
     - A checkpoint is a single file that looks as if one process had saved the full model. Rank 0
       gathers the shards in CPU memory. You can load the file on any number of ranks, as long as
       each rank-local tensor is either listed in ``dims`` or has a name that's unique to one shard.
@@ -56,10 +57,27 @@ def rank_local(
     - After the job ends, the module still contains only one shard, so you'll get a ``ContextError``
       if you run it. Load the checkpoint into a new model instead.
 
+    We check that the shared parameters haven't drifted apart at the start of DDP's first ten steps
+    and of every 1,000th step, at the end of ``fit``, and when you save a checkpoint. The checkpoint
+    is written even if the check fails.
+
     All ranks must call this function. A model can only have one set of rank-local tensors, sharded
     along one mesh axis. If a shard has replicas along other axes, their gradients are averaged
     after the backward pass rather than overlapped with it. Lightning's model summary only counts
     rank 0's parameters.
+
+    Some models need extra care:
+
+    - If you copy the model, also mark the copy's shards: ``"net.expert", "ema.expert"``. List them
+      in ``dims`` like the originals, and update the copy on every rank. If you mark all of
+      ``"ema"``, its shared layers will be saved once per rank, and the checkpoint won't load in a
+      single process.
+    - To perturb the weights on each rank, as sharpness-aware minimization does, run the first pass
+      under DDP's ``no_sync()``, and restore the weights from a copy before the optimizer step. The
+      shared parameters only have to match before each step's first pass.
+    - For a frozen stage, return ``Adam([{"params": []}], lr=lr)``, with the other stages' class and
+      options. If rank 0 returns ``None``, you can only resume on the same number of ranks. To
+      convert that checkpoint, add the optimizer, resume on that number and save again.
 
     Args:
         module: The full model. In a LightningModule, call this function in ``__init__``, or in
@@ -76,7 +94,9 @@ def rank_local(
             dataset, or ``"own"`` for anything else. This doesn't modify your loaders. It's used to
             check the first training batch across ranks or, without a Trainer, the first arguments
             passed to DDP. With ``"same"``, we also check a Trainer's evaluation batches and
-            Fabric's samplers. A custom loop that doesn't use DDP isn't checked.
+            Fabric's samplers. A custom loop that doesn't use DDP isn't checked, and neither is a
+            step that takes ``dataloader_iter``. If the arguments of DDP's first forward pass in
+            grad mode aren't just the batch, pass ``"own"``.
         axis: The mesh axis that the model is sharded along. The other axes are data parallel. By
             default, every rank has its own shard.
         dims: Identifies rank-local tensors that are slices of one larger tensor, in rank order.
@@ -84,7 +104,13 @@ def rank_local(
             the keys can be patterns.
         allow_mixed_steps: Whether to load a checkpoint that was saved after an exception had
             stopped the ranks at different steps. By default, that raises a ``CheckpointError``,
-            because the resumed run wouldn't match an uninterrupted one.
+            because the resumed run wouldn't match an uninterrupted one. With ``True``, you get rank
+            0's shared parameters. Always pass it if your ranks normally take different numbers of
+            steps. ``load_from_checkpoint`` and :func:`read_checkpoint` open these files either way.
+            We detect mixed steps by comparing the shared parameters and the Trainer's
+            ``global_step``. With Fabric or a custom loop, save inside the ``except`` block and
+            include the optimizer, so that we can use its step count. SGD doesn't keep one, so there
+            we can't check a model that uses SGD and has no shared parameters.
 
     Returns:
         An object for clipping and saving in a custom training loop. It's also available as
@@ -171,6 +197,12 @@ def independent_replicas(
     If one rank raises an exception, the other replicas may be one step ahead of it. If you save at
     that point, the checkpoint stores each replica's own weights along with rank 0's step count. You
     get a warning, and need ``allow_mixed_steps=True`` to resume from that file.
+
+    ``ModelCheckpoint(monitor=)`` only saves if the metric improves on every rank, and
+    ``EarlyStopping`` stops when it plateaus on any rank. To track the best replica, log
+    ``exchange.all_reduce(own_loss, "min")``. To load another rank's optimizer state, use
+    ``trainer.optimizers[0]``, since the wrapper from ``self.optimizers()`` doesn't forward
+    ``load_state_dict``.
 
     Args:
         module: See :func:`rank_local`.

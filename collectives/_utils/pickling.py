@@ -5,7 +5,17 @@ every saved model that contains it. With these decorators, the pickle calls :fun
 with the permanent name instead. ``copy`` and ``deepcopy`` take the same path.
 
 If ``import collectives`` doesn't define the object, start its name with the subpackage that does,
-e.g. ``"parallel.conversion"``. See ``docs/saved_files.md`` before changing a name or an attribute.
+e.g. ``"parallel.conversion"``.
+
+Pickles only refer to public classes and :func:`restore_pickled`, but they also store internal
+objects' attributes by name, so those names are part of the format. When you change any of the
+formats in ``docs/saved_files.md``:
+
+- Keep the code that reads the old layout, and give any new attribute a default on its class.
+- Increase ``FORMAT_VERSION`` if older versions would misread a new checkpoint.
+- Run ``tests/stored/write.py`` (or ``write_positions.py`` for the sampler's position) to add new
+  test files, and never edit the earlier ones. If you rename a private name that one of those files
+  contains, keep the old name as an alias.
 """
 
 from __future__ import annotations
@@ -38,7 +48,8 @@ def restore_pickled(name: str, /, *arguments: object) -> object:
     """Rebuild one of this library's internal objects while a pickled model is being loaded.
 
     You never need to call this function. Pickles refer to it instead of to private classes, so that
-    they still load in later versions.
+    they still load in later versions. With ``weights_only=True``, it only rebuilds the few objects
+    that store an adapter's arguments, and raises an error for any other internal object.
 
     Args:
         name: The object's permanent name.

@@ -34,6 +34,11 @@ def local_shard(parameter: Tensor) -> Tensor:
     waiting for it in PyTorch's collectives. Under ``torch.no_grad()``, you can initialize the
     result in place.
 
+    Use one device mesh for the experts and the rest of the model, or clipping will raise an error.
+    In a custom loop, PyTorch's ``clip_grad_norm_`` works. To replicate each expert, use a
+    two-dimensional mesh with ``placements=[Replicate(), Shard(0)]``. Exchange along the second
+    axis, and give an expert's replicas the same seed.
+
     Args:
         parameter: A ``DTensor`` with ``Shard`` and ``Replicate`` placements, or a plain tensor. It
             must not be managed by FSDP2, so if it belongs to a sharded module, pass it to

@@ -55,7 +55,7 @@ def run_recipe(page: str, marker: str, sizes: list[int]) -> dict[str, Any]:
 
 @pytest.mark.parametrize("sizes", EDGES, ids=str)
 @pytest.mark.parametrize(
-    ("page", "marker"), [(SEQUENCES, "import ring_attention"), (CONTRASTIVE, "SigLipLoss()")]
+    ("page", "marker"), [(SEQUENCES, "import ring_attention"), (CONTRASTIVE, "def program")]
 )
 def test_recipe_for_any_shards(page: str, marker: str, sizes: list[int]) -> None:
     run_recipe(page, marker, sizes)
