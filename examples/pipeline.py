@@ -90,7 +90,10 @@ class Pipeline(L.LightningModule):
 
 
 class Pipelines(L.LightningModule):
-    """One pipeline for each coordinate on the mesh's data axis."""
+    """One pipeline for each coordinate on the mesh's data axis.
+
+    ``rank_local(..., axis="stage")`` averages each stage's gradients along the data axis.
+    """
 
     def __init__(self, dataset: TensorDataset) -> None:
         super().__init__()
@@ -134,6 +137,10 @@ def step_by_hand(
 
     In a custom training loop, pass ``backward=torch.autograd.backward``. With a Trainer, set
     ``self.automatic_optimization = False`` and pass ``backward=self.manual_backward``.
+
+    Under ``rank_local``, multiply the loss by the number of stages instead of broadcasting it, and
+    send ``x.grad`` unchanged. Don't include the number of pipelines in the factor. Without
+    ``rank_local``, don't scale the loss.
     """
     mesh = exchange.topology
     assert isinstance(mesh, Mesh)

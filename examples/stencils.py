@@ -19,7 +19,8 @@ DIMS = {-2: "y", -1: "x"}  # The mesh axis that splits each dimension of a field
 def pad_with_walls(u: Tensor, exchange: Exchange[Mesh]) -> Tensor:
     """Pad a tile, with a different boundary condition at each edge of the grid.
 
-    At the corners of the grid, the later assignment wins.
+    Ranks that don't have a neighbor on one side overwrite that halo, and gradients flow through the
+    assignment. At the corners of the grid, the later assignment wins.
     """
     padded = exchange.halo_exchange(u, DIMS, width=1)
     above, below = exchange.topology.shift(exchange.rank, "y")
@@ -62,7 +63,11 @@ def diffuse(u: Tensor, exchange: Exchange[Mesh], rounds: int, ticks: int) -> Ten
     """Run ``rounds * ticks`` time steps with one exchange per round.
 
     Each tick uses up one cell of the halo. Any coefficient that varies across the grid also needs a
-    halo, cropped the same way as ``inside``.
+    halo, cropped the same way as ``inside``. With three ticks, you send a third as many messages,
+    but compute the cells near the edges more than once.
+
+    Reapply the boundary condition after every tick, or the field will leak out of the grid and flow
+    back in.
     """
     inside = exchange.halo_exchange(torch.ones_like(u), DIMS, width=ticks)  # 0 outside the grid.
     for _ in range(rounds):

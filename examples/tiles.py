@@ -156,6 +156,9 @@ class Forecast(L.LightningModule):
 class ForecastOnNodes(Forecast):
     """Writes each tile to a separate file, so that nodes can't overwrite each other's tiles.
 
+    Network file systems write back entire pages, so nodes can't share a memory-mapped output file.
+    Every node must still be able to read the data.
+
     Start each job with an empty directory. When it finishes, collect the files from all nodes and
     call ``merge`` in a single process.
     """
@@ -180,7 +183,12 @@ def merge() -> None:
 class MaskedForecast(Forecast):
     """Keeps this rank's tile of a mask in a buffer. Requires ``strategy=RankLocalStrategy()``.
 
-    If you load weights with a plain ``load_state_dict``, call ``configure_model()`` yourself.
+    ``rank_local`` stops DDP from overwriting the buffer. You could also use a plain attribute. If
+    you load weights with a plain ``load_state_dict``, call ``configure_model()`` yourself.
+
+    To average the loss over the masked cells, return
+    ``global_mean(error[..., self.is_sea].square().flatten(), self.exchange)``. Don't average within
+    each tile, since a tile might not have any.
     """
 
     is_sea: Tensor
@@ -207,6 +215,9 @@ def chunk(size: int, chunks: int, index: int) -> slice:
 
 class ForecastWithMap(Forecast):
     """Learns a map. Each rank only stores its tile of the map, gradient and optimizer state.
+
+    The map is a ``DTensor`` under FSDP2, so the data must be split the same way (see ``chunk``). If
+    your map fits on one device, just make it an ordinary parameter and slice it in ``forward``.
 
     On n ranks, pass ``strategy=ModelParallelStrategy(data_parallel_size=n,
     tensor_parallel_size=1)``. The loss doesn't change.

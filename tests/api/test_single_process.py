@@ -39,7 +39,6 @@ from collectives import (
 from collectives.errors import ArgumentError, ContextError
 from collectives.nn import ClipLoss, SigLipLoss, ring_attention
 from collectives.testing import simulate
-from tests.support.docs import ROOT
 from tests.support.fake_world import fake_world
 from tests.support.lightning_runners import make_runtime
 from tests.support.operations import OPERATIONS, example, reference, weights, zeros_if_none
@@ -384,7 +383,7 @@ def test_nested_module_is_one_rank_only_during_a_test_on_a_single_device() -> No
 @pytest.mark.ranks(2, timeout=60)
 def test_one_rank_can_predict_with_a_module_around_the_trained_one(rank: int) -> None:
     line = "def configure_callbacks(self): return self.model.configure_callbacks()"
-    assert line in (ROOT / "docs/operations.md").read_text("utf-8")
+    assert line in " ".join(str(LightningAdapter.__doc__).split())
 
     class Predictor(pl.LightningModule):
         def __init__(self, model: Model) -> None:
