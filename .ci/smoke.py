@@ -71,7 +71,7 @@ def check_manual() -> None:
     package = Path(collectives.__file__).parent
     links = []
     for page in package.glob("docs/**/*.md"):
-        targets = re.findall(r"\]\((?!https?:)([^)#]+)", page.read_text("utf-8"))
+        targets = re.findall(r"\]\((?!https?:)([^)#\s]+)[)#]", page.read_text("utf-8"))
         links += [page.parent / target for target in targets]
     for source in [*package.rglob("*.py"), *package.with_name("adapters").rglob("*.py")]:
         targets = re.findall(r"see_docs\(.([\w/]+\.md)", source.read_text("utf-8"))

@@ -16,7 +16,8 @@ CHINESE = {
     "docs/howto/lightning.md": "docs/zh/lightning.md",
     "docs/tutorial.md": "docs/zh/tutorial.md",
 }
-LINK = re.compile(r"\]\((?!https?:)([^)#]+)")
+# A target has no spaces, unlike the parameters in "def f[T](x: T)".
+LINK = re.compile(r"\]\((?!https?:)([^)#\s]+)[)#]")
 QUOTED = re.compile(r"`([^`]+)`")
 
 

@@ -35,7 +35,7 @@ def apply_recipes(monkeypatch: pytest.MonkeyPatch) -> dict[str, Operation]:
             continue
         exec(code, namespace)
         owner = Exchange if path == "collectives/exchange.py" else module
-        for name in re.findall(r"^(?:def )?(\w+)(?:\(|: Final = )", code, re.MULTILINE):
+        for name in re.findall(r"^(?:def )?(\w+)(?:[(\[]|: Final = )", code, re.MULTILINE):
             monkeypatch.setattr(owner, name, namespace[name], raising=False)
     function = vars(functional)["all_stack"]
     rows["functional"] = rows["all_stack"]._replace(call=lambda _, x: function(x))

@@ -1,6 +1,15 @@
 """A table of all operations, each with a single-process reference implementation.
 
-``test_invariants.py`` tests each row. To test a new operation, add a row here.
+``test_invariants.py`` tests each row. To test a new operation, add a row here, and follow the
+checklist in ``docs/adding_operations.md``. Depending on the operation, also update these tables:
+
+- If a rank may only send or only receive, add a row to ``IRREGULAR`` below. Collectives go under
+  ``Graph``.
+- In ``test_invariants.py``, add the name to ``STACKED`` if its row ends with ``torch.stack``, or to
+  ``UNSUPPORTED`` if it rejects sparse or complex gradients.
+- In ``test_repeated_calls.py``, add its options to ``ENTRIES``.
+- If random programs should vary its arguments, add a class like ``Shift`` to ``KINDS`` in
+  ``programs/operations.py``. ``variable`` lists the ones that may change in a repeated call.
 """
 
 from __future__ import annotations

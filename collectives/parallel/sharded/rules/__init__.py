@@ -27,7 +27,15 @@ These modules only contain helpers:
 - ``windows`` does the index arithmetic for convolution, pooling and padding.
 
 All the rules for a given operator are in the same module, so import order doesn't matter. Rules
-always refer to dimensions by negative index, like ``Layout`` does.
+always refer to dimensions by negative index, like ``Layout`` does. When you write a rule:
+
+- If a kernel rejects empty shards, use ``operands.without_empty_shards``, or build the empty result
+  from ``layout.local_shape``.
+- ``assemble`` returns a contiguous tensor. For PyTorch's strides, run the operator on
+  ``geometry_of(x).meta()`` and pass the result as ``like=``.
+- Operators with a leading underscore go in ``PrivateAten``, in ``parallel/torch_internals.py``.
+- Keep the host overhead of stencils, batch norm and pointwise operators low, since they make up
+  most of a CNN's step.
 """
 
 from . import (  # noqa: F401
