@@ -41,6 +41,7 @@ examples: .venv-cuda/diffusers
 	.venv-cuda/bin/python examples/pipeline.py --data-axis
 	set -ex; for name in $(EXAMPLES); do .venv-cuda/bin/python examples/$$name.py; done
 
+# For the sharded rules, this checks PyTorch's OpInfo database, its modules and 1,000 random programs.
 matrix: python-before-3.15 .venv-cpu .venv-cpu/matrix .venv-mpi/installed .venv-cuda-older/third-party
 	OMP_NUM_THREADS=1 MPI_BIN="$(CURDIR)/.venv-mpi/bin" $(BIN)/python -m pytest -m "(matrix or cell) and not accelerator and not third_party and not hosts" $(ARGS) $(OR_NONE_SELECTED)
 	OMP_NUM_THREADS=1 .venv-cuda-older/bin/python -m pytest -m "third_party and not accelerator" $(ARGS) $(OR_NONE_SELECTED)
@@ -76,6 +77,7 @@ test-workstation: .venv-cuda/installed
 	OMP_NUM_THREADS=1 .venv-cuda/bin/python $(EMULATED) $(PYTEST) $(TEST_SELECTION) $(ARGS)
 
 # Covers the README's scripts, three failure scenarios, job shutdown and some single-process tests.
+# It isn't in .ci/run, because Wine is slow on a busy machine.
 WINDOWS_SAMPLE := tests/project/test_without_fork.py tests/network/transports/test_tcp.py \
 	tests/engine/test_end_of_job.py tests/engine/test_exit.py tests/operations/test_halo.py tests/runtime tests/testing
 test-windows:

@@ -3,6 +3,7 @@
 Ordinary CPU collectives have one transfer for each leaf and rank, and add the received tensors one
 by one. For hundreds of small leaves, that bookkeeping costs much more than the data. Here, the
 leaves are packed as they are for NCCL, and each rank sums entire buckets before unpacking them.
+This only applies to blocking calls on up to 8 ranks.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Sends and receives the tensors that don't fit in envelopes."""
+"""Sends and receives the tensors that don't fit in envelopes.
+
+These messages are matched in order. Over gloo, they're also matched by size, and their receives are
+posted during the handshake to save a round trip.
+"""
 
 from __future__ import annotations
 

@@ -21,7 +21,8 @@ class Context:
         rank: The rank within ``group``, which is also the rank in the topology.
         size: The number of ranks in ``group``.
         local_rank: The rank among the processes on this node.
-        node_rank: The index of this node.
+        node_rank: The index of this node. Like ``local_rank``, it's only passed on to user code, so
+            use 0 if you don't have it.
         device: The device that exchanged tensors are on.
         group: The process group, such as ``torch.distributed.group.WORLD``. Unlike in PyTorch, None
             means single-process mode rather than the default group.

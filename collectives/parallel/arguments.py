@@ -1,4 +1,7 @@
-"""Maps a call's arguments to parameter names, so that a wrapper can handle any signature."""
+"""Maps a call's arguments to parameter names, so that a wrapper can handle any signature.
+
+A wrapper that needs a call's arguments should get them from here instead of parsing them itself.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The emulator detects every mistake that docs/emulator.md lists, and accepts the remedies.
+"""The emulator detects every mistake that its docstring lists, and accepts the remedies.
 
 These tests use plain torch and Lightning, without our library.
 """

@@ -1,4 +1,7 @@
-"""Limits how many test files depend on the library's private modules and names."""
+"""Limits how many test files depend on the library's private modules and names.
+
+Don't get around the limit by re-exporting a private name from ``tests/support``.
+"""
 
 from __future__ import annotations
 

@@ -13,6 +13,17 @@ that it needs.
 
 With ``-m "not accelerator"``, which is the default, any GPUs on the machine are hidden from the
 tests.
+
+When you write a test:
+
+- The ranks may share one GPU, so use :func:`device` instead of the rank, and pass
+  ``**placement(world_size)`` to a Trainer or Fabric. If each rank needs its own GPU, call
+  :func:`require`.
+- Real GPUs use TF32, so use float64 or turn TF32 off if you need exact convolutions.
+- Triton kernels run in Triton's slow interpreter, so keep their inputs tiny. Add missing features
+  to ``triton_interpreter.py``.
+- Before ``from_pretrained``, call ``hub_kernels.use_local_kernels``, because tests must not
+  download anything.
 """
 
 from __future__ import annotations

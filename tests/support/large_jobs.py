@@ -4,7 +4,8 @@
         job.check()
         records = job.records()
 
-The output and the records are deleted at the end of the block.
+The output and the records are deleted at the end of the block. Large jobs are slow to start, so add
+your check to an existing one if you can.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 The command runs without root, with ``process_vm_readv`` denied and with a limit of 1,024 file
 descriptors. It runs in a temporary copy of this clone, at a path that contains a space. The copy
 has symlinks to the clone's virtual environments.
+
+Denying ``process_vm_readv`` is stricter than Ubuntu's ptrace policy. Root's files stay accessible,
+since Python may be installed there.
 """
 
 from __future__ import annotations

@@ -9,7 +9,9 @@ layers route tokens without a gather. However, it's only correct if all of these
 3. The module doesn't contain any user code, which must never see a local shard.
 
 ``LayerForward.obstacle`` checks these conditions on every call. If a layer doesn't qualify, its
-blocks (e.g. the MLP) are checked individually and may still run on local tensors.
+blocks (e.g. the MLP) are checked individually and may still run on local tensors. The
+``collectives.parallel`` logger reports the reason at ``DEBUG`` level. A layer that does qualify has
+about a third of the host overhead.
 
 Inside a module that runs on local tensors, gradients are scaled by the number of ranks. Each rank's
 parameter gradient is then a scaled partial sum, so averaging across ranks gives the exact gradient.

@@ -3,7 +3,7 @@
     python -m tests.support.cuda_emulator torchrun --nproc-per-node 2 train.py
 
 A preloaded library stands in for the CUDA runtime, the driver and NCCL. Everything above that layer
-is PyTorch's own code. See docs/emulator.md for what the emulator can and can't detect.
+is PyTorch's own code. See docs/emulator.md for what the emulator can't detect.
 
 ``native/streams``       models streams as vector clocks and detects races
 ``native/runtime``       implements devices, memory, streams and events
@@ -16,7 +16,70 @@ is PyTorch's own code. See docs/emulator.md for what the emulator can and can't 
 
 The emulator models how CUDA and NCCL really behave, so never loosen it just to make a test pass. If
 you think a report isn't caused by this library, prove it with a test that reproduces the report
-without the library.
+without the library. Some of the tests in ``test_emulator.py`` need torch 2.14 or newer.
+
+Emulating other machines
+------------------------
+
+- ``CUDA_VISIBLE_DEVICES`` sets the number of devices, but not which ones they are. An empty value
+  or ``-1`` hides them all. With ``CUDA_VISIBLE_DEVICES=0 make test-cuda``, the tests that need more
+  than one GPU are skipped.
+- With ``EMULATOR_CAPABILITY=90``, PyTorch sees H100s and picks its attention kernels accordingly.
+- Two NCCL kernels might not fit on a real GPU together. With ``EMULATOR_SERIAL=1``, they run one at
+  a time.
+- Memory is unlimited until you call :func:`leave_free`. Running out then makes PyTorch raise
+  ``OutOfMemoryError`` and NCCL fail to connect.
+
+Streams and memory
+------------------
+
+- Unsynchronized accesses from two streams are reported as a race, even if they happened to run in
+  the right order. This includes memory that the allocator reuses or NCCL holds, overlapping NCCL
+  buffers, and pinned memory that the host modifies during a copy. The detector errs toward false
+  positives by assuming that an operator accesses every element of every argument.
+- Undefined values read as NaN: new memory, a non-blocking copy to the host before you synchronize,
+  and NCCL's results after a mismatch or an abort.
+- Host syncs (``item()``, blocking copies and data-dependent shapes) are counted, except inside
+  libraries such as cuSOLVER.
+
+NCCL
+----
+
+- Messages are matched in order, and sends always block. Different sizes, different collective
+  arguments and unmatched calls are reported. The order in which NCCL's kernels process a batch's
+  messages isn't modeled.
+- Creating a communicator requires all ranks, each on a different device or with a different
+  ``NCCL_HOSTID``. Processes with the same ``NCCL_HOSTID`` share a node.
+- The host blocks on the first message between two ranks, and on the first collective of each kind.
+  A batch connects its new peers together, so none can continue until all have posted their
+  messages. Real NCCL blocks on each new algorithm, which can also depend on the message size.
+- Destroying a communicator waits for the node's other ranks, even if they've exited or aborted, as
+  it does since NCCL 2.31.
+- Aborting a communicator frees its memory, which waits for the other communicators' kernels.
+- :func:`communicators` estimates the connections' traffic and memory, but leaves out the cost of
+  creating a communicator.
+- Sums run in rank order and round after every hop, whereas real NVLS can accumulate fp16 and bf16
+  in float32. A max or min is only NaN if the value is NaN on all ranks.
+
+CUDA graphs
+-----------
+
+- A capture only records operators, copies and NCCL calls. Each replay runs them on the same
+  addresses, with new random numbers, and reports races.
+- A capture fails if it synchronizes, copies pageable memory, waits for uncaptured work or leaves a
+  stream unjoined.
+
+cuDNN
+-----
+
+- PyTorch selects cuDNN as usual for batch norm, RNNs, ``grid_sample`` and attention, but references
+  compute the values. Convolutions go straight to the CPU kernel, and the CTC loss isn't emulated.
+- Attention rejects misaligned tensors, and its backward pass supports fewer head sizes than its
+  forward pass. If a test reports a cuDNN version before 9.26, an unmasked tile with 64 modulo 128
+  keys can get a NaN query gradient.
+- RNNs have their own dropout state, which PyTorch only reseeds after the GPU's generator is seeded
+  or restored. The masks come from a CPU generator. Under autocast, the emulated RNNs fail with an
+  out-of-memory error.
 """
 
 from __future__ import annotations

@@ -12,6 +12,9 @@ cluster's own namespaces, and they have no route to any other network. Put tests
 and give them the ``hosts`` marker. To run a script instead, see
 ``python -m tests.support.hosts --help``.
 
+The network can have latency, packet loss, partitions, power failures and firewalls. The tests that
+aren't marked as slow run before every merge, and have a budget of 90 s in total.
+
 - Functions run in forks of the calling process, so a rank starts in milliseconds. The caller must
   not have started any threads, process groups or CUDA. Each fork inherits the caller's warning
   filters and exits like a normal interpreter. It can report results through its output, its exit

@@ -14,5 +14,12 @@
 
 A program that stays within the library's limits must give exact results with no warnings. A program
 that violates a limit must either be exact or produce an error or warning, except for the cases in
-``oracle.SILENT``. Run ``make programs`` to generate new programs.
+``oracle.SILENT``, which ``docs/wrong_results.md`` documents. A correct program may only raise an
+error if a gradient skips a function's one-way send, since that looks like a pipeline.
+
+A repeated call must behave like the first, and every result and gradient must own its memory. Half
+of the programs therefore repeat their calls with one thing changed. In real processes, one rank
+also lags behind to expose reused send buffers, which the simulator hides by copying immediately.
+
+Run ``make programs`` to generate new programs.
 """
