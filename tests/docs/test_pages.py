@@ -89,17 +89,17 @@ def test_all_registered_operators_are_listed() -> None:
     assert listed == {f"collectives::{name}" for name in torch.ops.collectives}
 
 
-def test_milliseconds_follow_from_the_wide_benchmark() -> None:
-    wide = [
-        *table("benchmarks/README.md", "Single calls"),
-        *table("benchmarks/README.md", "Single calls that discover repeated shapes"),
-    ]
-    implied = []
-    for _, rival, same_node, _, gloo, *_ in (row for row in wide if row[1].endswith("s")):
-        number, unit = rival.split()
-        milliseconds = float(number) * {"µs": 0.001, "ms": 1}[unit]
-        implied.append([f"{milliseconds * float(ratio):.1f} ms" for ratio in (same_node, gloo, 1)])
-    rows = table("docs/performance.md", "What a call costs")
-    assert rows
-    for title, *times in rows:
-        assert times in implied, title
+def test_the_readme_repeats_figures_from_the_benchmarks() -> None:
+    shift, mean, loss = table("README.md", "Limits and speed")
+    _rule, *rows = table("benchmarks/README.md", "Single calls")
+    wide = {title: cells for title, *cells in rows}
+    rival, same_node, _, gloo, *_ = wide[shift[0]]
+    assert shift[1:] == [f"Unchecked code ({rival})", same_node, gloo]
+
+    assert mean[0] == f"Geometric mean of {len(wide)} calls"
+    page = (ROOT / "benchmarks/README.md").read_text("utf-8")
+    assert f"{mean[2]} (same node), {mean[3]} (gloo)" in page
+
+    rows = table("benchmarks/README.md", "Comparison with open_clip")
+    (cells,) = (row[3:5] for row in rows if row[0] == loss[0])
+    assert loss[2:] == [cell.split()[0] for cell in cells]
