@@ -10,12 +10,13 @@ import pytest
 import torch
 from lightning.pytorch.callbacks import ModelCheckpoint
 from torch import nn
-from torch.nn.functional import cross_entropy
+from torch.nn.functional import cross_entropy, logsigmoid
 
 from adapters.lightning import RankLocalStrategy
 from adapters.raw_ddp import RawDDPAdapter
 from collectives import Exchange, Ring, global_batch_sampler
 from collectives.errors import ArgumentError, CheckpointError
+from collectives.nn import SigLipLoss, gradient_cache
 from tests.support import docs
 from tests.support.lightning_runners import make_runtime
 from tests.support.resume_job import DOCUMENTS, QUERIES, fork_ranks, make_trainer
@@ -41,12 +42,12 @@ def recipe(name):
     return namespace[name]
 
 
-def write_shards(folder):
+def write_shards(folder, sample=lambda i: {"id": i, "image": QUERIES[i], "text": DOCUMENTS[i]}):
     path = folder / "shards"
     path.mkdir()
     cache = litdata.streaming.Cache(str(path), chunk_size=SIZES[0])
     for i in range(sum(SIZES)):
-        cache[i] = {"id": i, "image": QUERIES[i], "text": DOCUMENTS[i]}
+        cache[i] = sample(i)
     cache.done()
     cache.merge()
     return str(path)
@@ -132,6 +133,53 @@ def test_resumed_job_matches_a_single_process(runs, rank_local, tmp_path):
     assert batches == expected.seen
     for own in weights:
         torch.testing.assert_close(own, expected.state_dict(), rtol=0, atol=1e-12)
+
+
+def pretrain(rank, *, path, folder, start, stop):
+    """Run the contrastive guide's complete job, which reads its shards with this recipe."""
+    names = {"torch": torch, "normalize": nn.functional.normalize, "SigLipLoss": SigLipLoss}
+    for _, code in docs.blocks("docs/howto/contrastive.md"):
+        if "class Towers" in code or "def pretrain(" in code:
+            exec(code, names)
+    names["gradient_cache"] = lambda *args, **_: gradient_cache(*args, chunk_size=2)
+    names["shard_loader"] = partial(recipe("shard_loader"), workers=0, **OPTIONS)
+    names["Trainer"] = partial(make_runtime, "Trainer", use_distributed_sampler=True)
+    encoders = Towers()
+    towers = names["Towers"](encoders.image, encoders.text).double()
+    names["pretrain"](
+        towers,
+        path,
+        devices=torch.distributed.get_world_size(),
+        ckpt_path=folder / f"step={start}.ckpt" if start else None,
+        max_epochs=EPOCHS,
+        max_steps=stop,
+        callbacks=ModelCheckpoint(folder, "{step}", every_n_train_steps=stop),
+        enable_checkpointing=True,
+        default_root_dir=folder,
+    )
+    torch.save([weight.full_tensor() for weight in towers.parameters()], folder / f"{rank}.pt")
+
+
+@needs_fork
+@pytest.mark.ranks(1, backend=None, timeout=280)
+def test_siglip_with_fsdp2_resumes_on_fewer_ranks(tmp_path):
+    path = write_shards(tmp_path, lambda i: (QUERIES[i], DOCUMENTS[i]))
+    job = partial(pretrain, path=path, folder=tmp_path)
+    fork_ranks(3, partial(job, start=0, stop=2), tmp_path)
+    fork_ranks(2, partial(job, start=2, stop=END), tmp_path)
+
+    towers = Towers()
+    log_scale = torch.tensor([10.0]).log().double().requires_grad_()
+    bias = torch.tensor([-10.0], dtype=torch.float64, requires_grad=True)
+    weights = [log_scale, bias, *towers.parameters()]
+    optimizer = torch.optim.AdamW(weights)
+    for ids in map(torch.tensor, single_process().seen):
+        images, texts = towers({"id": ids, "image": QUERIES[ids], "text": DOCUMENTS[ids]})
+        logits = log_scale.exp() * images @ texts.T + bias
+        optimizer.zero_grad()
+        (-logsigmoid((2 * torch.eye(len(ids)) - 1) * logits).sum() / len(ids)).backward()
+        optimizer.step()
+    torch.testing.assert_close(torch.load(tmp_path / "0.pt"), weights, rtol=0, atol=1e-12)
 
 
 def test_changed_order_is_rejected(tmp_path):
