@@ -31,7 +31,7 @@ from collectives.testing import SimulatedAdapter, simulate
 from tests.support import cuda_emulator
 from tests.support.simulated_nccl import sent_envelopes, use_simulated_nccl
 
-from ..harness import GPU_VARIABLE, MIB, NotMeasuredError, check_agreement, format_table, launch
+from ..harness import GPU_VARIABLE, NotMeasuredError, check_agreement, format_table, launch
 from .host_collectives import COLLECTIVES, INPUT_BYTES, RANKS, SIMULATED_RANKS, simulated_all_to_all
 from .host_jobs import JOBS, Step
 
@@ -296,14 +296,13 @@ def format_footprints(rows: Mapping[str, Footprints]) -> str:
             f"{footprint.peak_memory / INPUT_BYTES:.2f}",
             f"{footprint.bytes_moved / INPUT_BYTES:.2f}",
             f"{footprint.peers:,}",
-            f"{footprint.nccl_memory // MIB:,}",
         ]
 
     lines = []
     for name, row in rows.items():
         pairs = zip(cells(row.ours), cells(row.by_hand), strict=True)
         lines.append([COLLECTIVES[name].title, *map(" / ".join, pairs)])
-    header = ["Python calls", "kernels", "peak memory", "bytes moved", "peers", "NCCL's MiB"]
+    header = ["Python calls", "kernels", "peak memory", "bytes moved", "peers"]
     return format_table(["ours / torch", *header], lines)
 
 
@@ -347,10 +346,10 @@ def simulated_table() -> str:
 FOOTPRINT_LEGEND = f"""\
 The next table compares `collectives.functional` with PyTorch's built-in calls on {RANKS} ranks,
 each with a {INPUT_BYTES // 1024} KiB bf16 input. Peak memory and bytes moved (sent per rank) cover
-the forward and backward passes, and are given as multiples of the input size. The last two columns
-show how many peers NCCL has point-to-point connections to, and how much memory all of its
-connections use outside PyTorch's allocator. **Bytes moved and NCCL memory come from a model,**
-which assumes ring algorithms and the buffer sizes used on a single H100 node."""
+the forward and backward passes, and are given as multiples of the input size. The last column
+shows how many peers NCCL has point-to-point connections to, each of which
+[takes memory](../docs/gpus.md#communicator-memory-usage). **Bytes moved come from a model,** which
+assumes ring algorithms."""
 
 SIMULATED_LEGEND = """\
 The last table counts one rank's work in the forward and backward passes of an `all_to_all` whose
