@@ -65,7 +65,7 @@ class Logits(NamedTuple):
 
 
 class Centering(NamedTuple):
-    """Constants that avoid most of bf16's rounding error. Neither one needs a gradient.
+    """Constants that avoid most of bf16's rounding error. They don't need gradients.
 
     bf16 rounds a logit of 90 to a multiple of 0.5, which changes its exponential by up to 28%. So
     we subtract the mean logit inside the matrix multiplication, before it rounds. Multiplying the
@@ -77,15 +77,16 @@ class Centering(NamedTuple):
             ``(1,)``, because a 0-dim tensor would be rounded to the tile's dtype.
         bias: The negated mean of ``rows @ columns.T``, repeated for each column so that cuBLAS can
             add it without another pass over the tile. It has at least one element.
+        shift: ``factor`` times one element of ``bias``, i.e. what centering adds to each logit.
     """
 
     factor: Tensor
     bias: Tensor
+    shift: Tensor
 
     def undo(self, x: Tensor, counts: Tensor | None = None) -> Tensor:
         """Convert centered logits, or sums of ``counts`` of them, to actual logits in float32."""
-        factor = self.factor if counts is None else self.factor * counts
-        return x.float() - factor * self.bias[:1].float()
+        return x - (self.shift if counts is None else self.shift * counts)
 
 
 class Tile(NamedTuple):
@@ -233,7 +234,8 @@ def _scale_and_center(rows: Tensor, columns: Tensor, scale: Tensor) -> tuple[Ten
     rows = (scale / factor * rows).bfloat16()
     total = torch.dot(rows.detach().sum(0), columns.detach().sum(0))
     width = max(len(columns), 1)
-    return rows, Centering(factor, bias=total.expand(width) / -(max(len(rows), 1) * width))
+    bias = total.expand(width) / -(max(len(rows), 1) * width)
+    return rows, Centering(factor, bias, shift=factor * bias[:1])
 
 
 def _can_multiply_in_fp16(rows: Tensor) -> bool:

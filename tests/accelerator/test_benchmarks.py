@@ -36,9 +36,10 @@ LIMITS = {
     "convolution": Limit(kernels=18, nccl_calls=3),
     "batch_norm": Limit(kernels=12, nccl_calls=2),
     "addition": Limit(kernels=1, nccl_calls=0),
-    "siglip": Limit(kernels=26, nccl_calls=2),
-    "clip": Limit(kernels=58, nccl_calls=4),
-    "clip_64": Limit(kernels=57, nccl_calls=5),
+    # About a dozen of each loss's kernels center the bf16 logits, which makes them more accurate.
+    "siglip": Limit(kernels=38, nccl_calls=2),
+    "clip": Limit(kernels=71, nccl_calls=4),
+    "clip_64": Limit(kernels=71, nccl_calls=5),
     # context_parallel has host syncs, which docs/gpus.md describes.
     "llama": Limit(kernels=466, nccl_calls=28, syncs=3),
     "resnet": Limit(kernels=608, nccl_calls=95),
