@@ -138,9 +138,8 @@ def step_by_hand(
     In a custom training loop, pass ``backward=torch.autograd.backward``. With a Trainer, set
     ``self.automatic_optimization = False`` and pass ``backward=self.manual_backward``.
 
-    Under ``rank_local``, multiply the loss by the number of stages instead of broadcasting it, and
-    send ``x.grad`` unchanged. Don't include the number of pipelines in the factor. Without
-    ``rank_local``, don't scale the loss.
+    The loss is multiplied by the number of stages, however many pipelines there are. If you don't
+    use ``rank_local``, remove that factor.
     """
     mesh = exchange.topology
     assert isinstance(mesh, Mesh)

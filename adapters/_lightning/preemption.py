@@ -60,9 +60,8 @@ class Preemption(Callback):
     If validation changes the weights, as ``WeightAveraging`` and schedule-free optimizers do, a
     signal waits until validation has finished and restored them. If an exception ends such a
     validation, saving a checkpoint raises :class:`~collectives.errors.CheckpointError`. To detect
-    the change, the callback computes checksums of the weights before each validation, so it works
-    with any callback or hook. A signal that arrives during the sanity check is handled after the
-    first training batch.
+    the change, the callback computes checksums of the weights before each validation. A signal that
+    arrives during the sanity check is handled after the first training batch.
 
     Lightning skips ``on_train_end`` if a resumed run has no steps left, and that's where
     ``EMAWeightAveraging`` copies its average into the module. So take the final weights from the

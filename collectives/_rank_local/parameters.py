@@ -75,9 +75,10 @@ def rank_local(
     - To perturb the weights on each rank, as sharpness-aware minimization does, run the first pass
       under DDP's ``no_sync()``, and restore the weights from a copy before the optimizer step. The
       shared parameters only have to match before each step's first pass.
-    - For a frozen stage, return ``Adam([{"params": []}], lr=lr)``, with the other stages' class and
-      options. If rank 0 returns ``None``, you can only resume on the same number of ranks. To
-      convert that checkpoint, add the optimizer, resume on that number and save again.
+    - For a frozen pipeline stage, return ``Adam([{"params": []}], lr=lr)`` from
+      ``configure_optimizers``, with the other stages' class and options. If rank 0 returns
+      ``None``, you can only resume on the same number of ranks. To convert that checkpoint, add the
+      optimizer, resume on that number and save again.
 
     Args:
         module: The full model. In a LightningModule, call this function in ``__init__``, or in

@@ -74,7 +74,7 @@ class HFTrainerAdapter(Adapter):
     - With ``model_init``, convert the model inside that function, except on the first call, before
       the Exchange exists.
 
-    These settings raise an error, because the adapter couldn't guarantee single-process results:
+    With a converted model, these settings raise an error, since the results might not be exact:
 
     - DeepSpeed, Megatron-LM, XLA, or accelerate's ``parallelism_config``, which track replicas in
       their own way
