@@ -103,9 +103,6 @@ def _sum_softmax(matrix: Tile, num_columns: int) -> tuple[SoftmaxSums, Tensors]:
 def _sum_softmax_tile(tile: Tile, num_columns: int) -> tuple[SoftmaxSums, Tensors]:
     x = tile.compute()
     dtype = torch.promote_types(x.dtype, torch.float32)
-    if tile.labels is not None and is_transformed():
-        # Upcast so that autograd sums the gradients in at least float32, like _Softmax.backward.
-        x = x.to(dtype)
     diagonal = tile.diagonal(x).to(dtype, copy=True)
     positives = diagonal.new_empty(0)
     if tile.labels is not None:

@@ -136,6 +136,9 @@ class Tile(NamedTuple):
             x = x.clone()
         if self.centering is None:
             return x
+        # With labels, the positives' gradients nearly cancel, so keep the logits in float32.
+        if self.labels is not None:
+            return x * self.centering.factor
         if forward_ad_active():
             return (x * self.centering.factor).to(x.dtype)
         return x.mul_(self.centering.factor)
@@ -220,7 +223,9 @@ def prepare_matrix(logits: Logits, tile_growth: int = 1) -> Tile:
 
     centering = None
     if columns.dtype == torch.bfloat16:
-        rows, centering = _scale_and_center(rows, columns, scale)
+        # Leave out hard negatives that may be masked, since those mustn't affect the result.
+        num_unmasked = num_columns if labels is None else len(labels)
+        rows, centering = _scale_and_center(rows, columns, scale, num_unmasked)
     else:
         rows = scale * upcast(rows)
     if columns.dtype == torch.float16 and not _can_multiply_in_fp16(rows):
@@ -228,13 +233,14 @@ def prepare_matrix(logits: Logits, tile_growth: int = 1) -> Tile:
     return Tile(rows, columns, labels, negative_labels, centering, offset, num_columns, width)
 
 
-def _scale_and_center(rows: Tensor, columns: Tensor, scale: Tensor) -> tuple[Tensor, Centering]:
-    """Return the rows in bf16, multiplied by a power of two, and the matching constants."""
+def _scale_and_center(
+    rows: Tensor, columns: Tensor, scale: Tensor, count: int
+) -> tuple[Tensor, Centering]:
+    """Return the rows in bf16 times a power of two, and center on the first ``count`` columns."""
     factor = (scale.detach()[None] + _TINY).frexp().mantissa  # The scale may be zero.
     rows = (scale / factor * rows).bfloat16()
-    total = torch.dot(rows.detach().sum(0), columns.detach().sum(0))
-    width = max(len(columns), 1)
-    bias = total.expand(width) / -(max(len(rows), 1) * width)
+    total = torch.dot(rows.detach().sum(0), columns[:count].detach().sum(0))
+    bias = total.expand(max(len(columns), 1)) / -max(len(rows) * count, 1)
     return rows, Centering(factor, bias, shift=factor * bias[:1])
 
 
