@@ -6,8 +6,8 @@ once and DDP reduces it once. Autograd runs the newest node first, so it finishe
 recomputing the previous one.
 
 A hand-written cache skips the first graph and calls ``backward`` for each chunk instead. That's
-slightly faster, but it can't support ``torch.autograd.grad``, an encoder that captures another
-layer's output, or DDP under a Trainer.
+faster on small layers, but it can't support ``torch.autograd.grad``, an encoder that captures
+another layer's output, or DDP under a Trainer.
 
 This module splits the batch. It's supported by:
 

@@ -20,7 +20,7 @@ from tests.support import python_calls
 def test_checks_of_the_gradient_cache_for_each_layer(
     make_layer: Callable[[], torch.nn.Module], num_chunks: int
 ) -> None:
-    """A layer is checked once per call. Each chunk only adds hooks for it and its saved tensors."""
+    """A layer is checked once per call. Each chunk only adds hooks and the graph's walk."""
     rows = torch.ones(num_chunks, 2, requires_grad=True)
 
     def count_with(num_layers: int) -> int:
@@ -29,4 +29,4 @@ def test_checks_of_the_gradient_cache_for_each_layer(
             lambda: gradient_cache(model, rows, chunk_size=1).sum().backward()
         )
 
-    assert 0 < count_with(2) - count_with(1) <= 9 + 20 * num_chunks
+    assert 0 < count_with(2) - count_with(1) <= 5 + 24 * num_chunks
