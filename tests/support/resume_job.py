@@ -305,6 +305,8 @@ def fork_ranks(size: int, program: Callable[[int], None], folder: Path) -> None:
 
     def main(rank: int) -> None:
         try:
+            # PyTorch rebuilds its thread pool after a fork, and can abort if two threads do that.
+            torch.set_num_threads(1)
             dist.init_process_group("gloo", f"file://{store}", world_size=size, rank=rank)
             program(rank)
             dist.barrier()

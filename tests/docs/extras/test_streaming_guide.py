@@ -137,8 +137,6 @@ def test_resumed_job_matches_a_single_process(runs, rank_local, tmp_path):
 
 def pretrain(rank, *, path, folder, start, stop):
     """Run the contrastive guide's complete job, which reads its shards with this recipe."""
-    # PyTorch rebuilds its thread pool after a fork, and can abort if two threads do that at once.
-    torch.set_num_threads(1)
     names = {"torch": torch, "normalize": nn.functional.normalize, "SigLipLoss": SigLipLoss}
     for _, code in docs.blocks("docs/howto/contrastive.md"):
         if "class Towers" in code or "def pretrain(" in code:
