@@ -93,7 +93,7 @@ def test_the_readme_repeats_figures_from_the_benchmarks() -> None:
     shift, mean, loss = table("README.md", "Limits and speed")
     _rule, *rows = table("benchmarks/README.md", "Single calls")
     wide = {title: cells for title, *cells in rows}
-    rival, same_node, _, gloo, *_ = wide[shift[0]]
+    rival, same_node, _, gloo, *_ = wide[shift[0].replace("forward and ", "")]
     assert shift[1:] == [f"Unchecked code ({rival})", same_node, gloo]
 
     assert mean[0] == f"Geometric mean of {len(wide)} calls"
