@@ -24,7 +24,7 @@ def run_benchmark(options: str) -> str:
 def test_every_row_agrees_with_its_rival() -> None:
     """The benchmark fails if the two sides of any row return different values."""
     output = run_benchmark("--ranks 2 --transport gloo")
-    assert "Geometric mean of the 44 tuned ratios" in output
+    assert "Geometric mean of the 45 tuned ratios" in output
     assert "Trainer, BERT" in output
     assert "Longest pause" in output
 

@@ -20,7 +20,16 @@ from torch.utils.data import BatchSampler, DataLoader, DistributedSampler
 from adapters.fabric import FabricAdapter
 from adapters.lightning import LightningAdapter
 from adapters.raw_ddp import RawDDPAdapter
-from collectives import Adapter, Exchange, Mesh, Ring, distributed_sampler, rank_local
+from collectives import (
+    Adapter,
+    Exchange,
+    Mesh,
+    Ring,
+    SeededDataset,
+    distributed_sampler,
+    global_batch_sampler,
+    rank_local,
+)
 from collectives.errors import ArgumentError, CollectivesError, ExchangeMismatch
 from collectives.testing import simulate
 from tests.support.docs import advises
@@ -139,23 +148,36 @@ class FixedPipeline(Pipeline):
         return DataLoader(DATA, 3, sampler=sampler)
 
 
+class PipelineWithGlobalBatches(FixedPipeline):
+    def train_dataloader(self) -> DataLoader[Tensor]:
+        sampler = global_batch_sampler(
+            DATA, self.exchange, batch_size=3, replicate="ring", shuffle=False
+        )
+        return DataLoader(SeededDataset(DATA), batch_sampler=sampler)
+
+
 @pytest.mark.slow
 @pytest.mark.ranks(2, timeout=100)
-def test_following_the_hint_for_a_pipeline_matches_a_single_process(rank: int) -> None:
+@pytest.mark.parametrize(
+    ("fixed", "shuffle"), [(PipelineWithGlobalBatches, False), (FixedPipeline, True)]
+)
+def test_following_the_hint_for_a_pipeline_matches_a_single_process(
+    rank: int, fixed: type[FixedPipeline], shuffle: bool
+) -> None:
     hint = r"pass all of its per-rank modules to rank_local.* same name and shape on all ranks"
     with pytest.raises(ExchangeMismatch, check=advises(hint)):
         make_trainer(use_distributed_sampler=True).fit(Pipeline(rank))
     half_fixed = Pipeline(rank)
     rank_local(half_fixed, half_fixed.exchange, "stages", samples="same")
-    next_hint = r"distributed_sampler\(dataset, exchange, replicate=.* every axis whose ranks share"
+    next_hint = r"global_batch_sampler\(.* every axis whose ranks share.*distributed_sampler\("
     with pytest.raises(ExchangeMismatch, check=advises(next_hint)):
         make_trainer(use_distributed_sampler=True).fit(half_fixed)
-    module = FixedPipeline(rank)
+    module = fixed(rank)
     make_trainer(use_distributed_sampler=True, max_epochs=2).fit(module)
 
     model = nn.Sequential(linear(0), linear(1))
     optimizer = adam(model.parameters())
-    sampler: Any = DistributedSampler(DATA, num_replicas=1, rank=0)
+    sampler: Any = DistributedSampler(DATA, num_replicas=1, rank=0, shuffle=shuffle)
     for epoch in range(2):
         sampler.set_epoch(epoch)
         for x in DataLoader(DATA, 3, sampler=sampler):
