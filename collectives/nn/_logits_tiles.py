@@ -236,7 +236,10 @@ def prepare_matrix(logits: Logits, tile_growth: int = 1) -> Tile:
 def _scale_and_center(
     rows: Tensor, columns: Tensor, scale: Tensor, count: int
 ) -> tuple[Tensor, Centering]:
-    """Return the rows in bf16 times a power of two, and center on the first ``count`` columns."""
+    """Return the rows in bf16, multiplied by a power of two, and the matching constants.
+
+    The logits are centered on their mean over the first ``count`` columns.
+    """
     factor = (scale.detach()[None] + _TINY).frexp().mantissa  # The scale may be zero.
     rows = (scale / factor * rows).bfloat16()
     total = torch.dot(rows.detach().sum(0), columns[:count].detach().sum(0))
